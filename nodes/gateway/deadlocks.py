@@ -134,7 +134,7 @@ class DeadlockHandler:
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))
                     statement = self._statement_of(edge.waiter)
                     namespaces = [
-                        bound.labels.namespace for bound in self._gateway.statistics.current.get(edge.waiter, [])
+                        state.bound.labels.namespace for state in self._gateway.statistics.current.get(edge.waiter, [])
                     ]
                     if table is not None:
                         namespaces.append(namespace_of(table.name))
@@ -146,8 +146,8 @@ class DeadlockHandler:
 
         The text is normalized, because other users may see it, and constants may be personal data.
         """
-        bound_statements = self._gateway.statistics.current.get(txn, [])
-        return "; ".join([bound.text for bound in bound_statements[:3]]) or (
+        states = self._gateway.statistics.current.get(txn, [])
+        return "; ".join([state.bound.text for state in states[:3]]) or (
             "COMMIT" if txn in self._interactive.open else ""
         )
 

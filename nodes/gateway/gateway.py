@@ -210,15 +210,15 @@ class Gateway(Services):
         is_restarted = isinstance(result, SelectWrites) and not one_shot.snapshot.read_only
         if isinstance(result, Reply) or not (is_restarted or stopped_statement(result.info)):
             kind = one_shot.kind
-            bound_statements = one_shot.bound_statements
+            states = one_shot.states
             if kind != RequestKind.READ or not one_shot.is_on_system_table():
                 self.host.counts.finished(kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(
-                bound_statements, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError), one_shot.loops
+                states, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError), one_shot.loops
             )
-            if bound_statements and not one_shot.statements[0].session:
+            if states and not one_shot.statements[0].session:
                 error = result if isinstance(result, StoreError) else None
-                self.statistics.record_end(bound_statements[0], one_shot.user, error)
+                self.statistics.record_end(states[0].bound, one_shot.user, error)
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= not one_shot.is_local
             on_end(result)

@@ -52,6 +52,7 @@ from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
     BadRequest,
@@ -150,9 +151,7 @@ class InteractiveTxn:
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
-        self.last_bound_statements: list[
-            BoundStatement
-        ] = []  # the plans of an SQL session's last call, after they have run
+        self.last_states: list[RunState] = []  # of an SQL session's last call, after they have run
         self._last_bound: BoundStatement | None = None  # a remote client's, which has its database for the totals
         self.is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
@@ -195,7 +194,7 @@ class InteractiveTxn:
         timeout_ms: int,
         held_locks: list[str],
         callback: Respond,
-        known: BoundStatement | None = None,
+        known: RunState | None = None,
     ) -> None:
         """Runs the statements atomically, and answers with their results. `known` is as in `OneShotRequest.run`."""
         if not self._begin_call(held_locks, callback):
@@ -283,17 +282,15 @@ class InteractiveTxn:
         """
         return not (self.is_done or self.is_busy or self._is_failed or self._access.has_written_for(query))
 
-    def note_query(self, sql: str, query: BoundStatement, begun_us: int) -> None:
+    def note_query(self, sql: str, query: RunState, begun_us: int) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
         # The text still has its comments, which may be statements with a password.
         self.last = [without_password(sql[:STATEMENT_CHARACTERS])]
-        self.record.add_statement(self.last[0], query.caller.database)
+        self.record.add_statement(self.last[0], query.bound.caller.database)
         self.record.add_plans([query])
-        self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
+        self.record.waterfall.add_read_beside(query.bound.text, begun_us, self._host.env.clock_us())
 
-    async def _run(
-        self, statements: list[Statement], known: BoundStatement | None, begun_us: int, deadline: int
-    ) -> Results:
+    async def _run(self, statements: list[Statement], known: RunState | None, begun_us: int, deadline: int) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
         access = self._access
@@ -303,24 +300,24 @@ class InteractiveTxn:
         run = StatementRun(gateway, statements, self.user, deadline, reads_latest)
         if known is None or access.catalog is not None or not run.adopt(known):
             await run.plan(self._now_us, access.catalog)
-        bound_statements = run.bound_statements
-        self.record.waterfall.on_planned(text_of(bound_statements), self._host.env.clock_us() - begun_us)
+        states = run.states
+        self.record.waterfall.on_planned(text_of(states), self._host.env.clock_us() - begun_us)
         if not reads_latest and not self._repeatable_ts:
             await gateway.attempts.fetch_timestamp(deadline)
             self._repeatable_ts = gateway.attempts.newest_ts
         outage = self._host.disk_outage
-        if outage is not None and not all(bound.reads_only for bound in bound_statements):
+        if outage is not None and not all(state.bound.reads_only for state in states):
             raise StoreError.of(outage)
-        access.allows_buffering = _allows_buffering(statements, bound_statements[0])
+        access.allows_buffering = _allows_buffering(statements, states[0].bound)
         self.session.is_weak = statements[0].isolation is not Isolation.SERIALIZABLE
         access.repeatable_ts = 0 if reads_latest else self._repeatable_ts
         try:
             if access.buffered and not access.allows_buffering:
                 self.session.lock_timeout_ms = statements[0].lock_timeout_ms
                 await access.flush(deadline)
-            if bound_statements[0].kind != PlanKind.DDL:
+            if states[0].bound.kind != PlanKind.DDL:
                 return await run.run(access, self._now_us, self._on_planned, partial(replay, self._begin_ddl))
-            self._on_planned(bound_statements)
+            self._on_planned(states)
             return await self._begin_ddl().run(statements, self._now_us, deadline)
         except SnapshotTooOld as error:
             if reads_latest:
@@ -338,14 +335,14 @@ class InteractiveTxn:
             self._ddl.on_planned = self._on_planned
         return self._ddl
 
-    def _on_planned(self, bound_statements: list[BoundStatement]) -> None:
+    def _on_planned(self, states: list[RunState]) -> None:
         """Records the plans that are about to run. Raises a StoreError if they would take a forbidden lock."""
-        _refuse_catalog_locks(bound_statements)
-        refuse_locks_on_system_tables(bound_statements, self.user)
-        self._registry.gateway.statistics.current[self.txn] = bound_statements
-        self.record.add_plans(bound_statements)
-        if self.is_remote and bound_statements:
-            self._last_bound = bound_statements[0]
+        _refuse_catalog_locks(states)
+        refuse_locks_on_system_tables(states, self.user)
+        self._registry.gateway.statistics.current[self.txn] = states
+        self.record.add_plans(states)
+        if self.is_remote and states:
+            self._last_bound = states[0].bound
 
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """Counts the statements of a call, and answers it.
@@ -354,8 +351,8 @@ class InteractiveTxn:
         """
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
-        bound_statements = statistics.current.pop(self.txn, [])
-        self.last_bound_statements = [] if self.is_remote else bound_statements
+        states = statistics.current.pop(self.txn, [])
+        self.last_states = [] if self.is_remote else states
         now_us = self._host.env.clock_us()
         stopped = stopped_statement(results.info) if isinstance(results, StoreError) else None
         if stopped is not None and not self.is_done:
@@ -365,11 +362,9 @@ class InteractiveTxn:
             return
         self.record.waterfall.end(now_us)
         seconds = (now_us - begun_us) / 1e6
-        statistics.record_run(
-            bound_statements, self.user, self.id, seconds, isinstance(results, StoreError), self.loops
-        )
+        statistics.record_run(states, self.user, self.id, seconds, isinstance(results, StoreError), self.loops)
         if isinstance(results, StoreError):
-            statistics.record_abort(bound_statements, self.user)
+            statistics.record_abort(states, self.user)
         if self.is_done:
             return
         if isinstance(results, StoreError):
@@ -582,12 +577,13 @@ def _allows_buffering(statements: list[Statement], first: BoundStatement) -> boo
     return plan.inline_plan is not None or not (plan.runs_code or plan.sequences or plan.has_effects)
 
 
-def _refuse_catalog_locks(bound_statements: list[BoundStatement]) -> None:
+def _refuse_catalog_locks(states: list[RunState]) -> None:
     """Raises NotSupported if a statement reads the catalog's table on `s0`, which is shard 0.
 
     A lock on the catalog would block all changes of tables for as long as the transaction is open.
     """
-    for number, bound in enumerate(bound_statements):
+    for number, state in enumerate(states):
+        bound = state.bound
         if 0 in bound.fragments or (bound.gathered and any(id == CATALOG_TABLE for _, id, _ in bound.gathered.entries)):
             reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
             raise NotSupported(f"{reason}: ask in a request of its own", statement=number)

@@ -51,10 +51,10 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import TableDef
 from txstore.errors import (
     NotSupported,
@@ -152,8 +152,8 @@ class OneShotRequest:
         self.snapshot.has_conditions = bool(conditions)
 
     @property
-    def bound_statements(self) -> list[BoundStatement]:
-        return [] if self._run is None else self._run.bound_statements
+    def states(self) -> list[RunState]:
+        return [] if self._run is None else self._run.states
 
     @property
     def kind(self) -> RequestKind:
@@ -168,10 +168,10 @@ class OneShotRequest:
             if statement.is_copy or statement.page is not None:
                 return True
         if self.kind == RequestKind.WRITE:
-            for bound in self.bound_statements:
-                if bound.kind == PlanKind.DDL:
+            for state in self.states:
+                if state.bound.kind == PlanKind.DDL:
                     return True
-                rows_written += bound.outcome.row_count
+                rows_written += state.row_count
         return rows_written >= BULK_ROWS
 
     @property
@@ -191,7 +191,7 @@ class OneShotRequest:
         internal = b"" if self.online_change is None else self.online_change.internal_txn
         return [txn for txn in (self._txn, read, internal) if txn]
 
-    def run(self, statements: list[Statement], known: BoundStatement | None = None) -> Awaitable[Outcome]:
+    def run(self, statements: list[Statement], known: RunState | None = None) -> Awaitable[Outcome]:
         """Runs the request's completed statements until they have read a snapshot, or have committed.
 
         `known` is the plan of the only one, if its session has recognized the text (known_statements.py).
@@ -274,7 +274,7 @@ class OneShotRequest:
             self._host.counts.add(Tally.READ)
         if (as_of := self.snapshot.as_of) is not None:
             ts = as_of.ts
-            rows = sum([bound.outcome.row_count for bound in self.bound_statements])
+            rows = sum([state.row_count for state in self.states])
             gateway.snapshots.on_read(self.user, ts, self.statements[0], rows, access.bytes_read)
         else:  # the snapshot has no timestamp if no shard was read
             ts = access.ts or gateway.attempts.newest_ts
@@ -292,7 +292,7 @@ class OneShotRequest:
         """
         takes_steps = False
         while True:
-            self._round = None if takes_steps else await self._choose_round(run.statements[0], run.bound_statements)
+            self._round = None if takes_steps else await self._choose_round(run.statements[0], run.states)
             outcome = await self._attempt(run, self._round)
             if isinstance(outcome, Committed):
                 return await self._reply(outcome)
@@ -336,11 +336,11 @@ class OneShotRequest:
             reply.results_lost = False
         return reply
 
-    async def _choose_round(self, first: Statement, bound_statements: list[BoundStatement]) -> SingleRound | None:
+    async def _choose_round(self, first: Statement, states: list[RunState]) -> SingleRound | None:
         """Returns the single round of the next attempt, or None if it takes steps. Raises if it must not write."""
-        refuse_locks_on_system_tables(bound_statements, self.user)
+        refuse_locks_on_system_tables(states, self.user)
         if not self.snapshot.may_commit:
-            gathered = bound_statements[0].gathered
+            gathered = states[0].bound.gathered
             may_write = gathered is not None and (gathered.plan.runs_code or bool(gathered.plan.sequences))
             raise SelectWrites(first.random_seed) if may_write else SelectLocks(first.random_seed)
         if self._host.disk_outage is not None:
@@ -349,7 +349,7 @@ class OneShotRequest:
         may_be_inline = not self.priority and self.key is None
         if self._conditions:
             return None
-        return await single_round(self._gateway, first, bound_statements, may_be_inline, self.deadline)
+        return await single_round(self._gateway, first, states, may_be_inline, self.deadline)
 
     async def _run_in_steps(self, run: StatementRun, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
@@ -359,7 +359,7 @@ class OneShotRequest:
         access.session.needs_decision = not self.is_local or self._needs_coordinator()
         statements = run.statements
         now_us = run.now_us
-        is_ddl = self.bound_statements[0].kind == PlanKind.DDL
+        is_ddl = self.states[0].bound.kind == PlanKind.DDL
         if is_ddl:
             results = await self._begin_ddl(access).run(statements, now_us, self.deadline, is_whole_txn=True)
         else:
@@ -372,7 +372,7 @@ class OneShotRequest:
         self._results = results
 
     def _needs_coordinator(self) -> bool:
-        return self.key is not None or self.bound_statements[0].kind == PlanKind.DDL
+        return self.key is not None or self.states[0].bound.kind == PlanKind.DDL
 
     def _begin_ddl(self, access: LockingAccess) -> TransactionalDdl:
         self.ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
@@ -387,7 +387,7 @@ class OneShotRequest:
             # id, so the next run gets the same values from its sequences.
             if (stopped := stopped_statement(error.info)) is not None:
                 error.info.statement = 0
-                stopped.drawn = self.bound_statements[0].outcome.drawn
+                stopped.drawn = self.states[0].drawn
             raise
         if self.ddl is not None:
             await self.ddl.before_commit(self.deadline)
@@ -401,11 +401,11 @@ class OneShotRequest:
         )
         return self._round is not None and error is not None and self._round.needs_steps(error)
 
-    def _on_planned(self, run: StatementRun, txn: bytes, bound_statements: list[BoundStatement]) -> None:
+    def _on_planned(self, run: StatementRun, txn: bytes, states: list[RunState]) -> None:
         """Records the plans that the attempt `txn` is about to run in steps."""
-        refuse_locks_on_system_tables(bound_statements, self.user)
+        refuse_locks_on_system_tables(states, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
-            run.bound_statements = self._gateway.statistics.current[txn] = bound_statements
+            run.states = self._gateway.statistics.current[txn] = states
 
     async def _attempt(self, run: StatementRun, single: SingleRound | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py).
@@ -426,7 +426,7 @@ class OneShotRequest:
         if self.key is not None:
             commit_group = ids.commit_group_of_key(self.key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
-        first = self.bound_statements[0]
+        first = self.states[0]
         anchor = 0 if single is not None or self._needs_coordinator() else gateway.statements.only_shard(first)
         record = self._begin(commit_group, anchor, shards)
         txn = record.txn
@@ -481,8 +481,8 @@ class OneShotRequest:
 
         The servers poll these tables, which must not look like the work of clients.
         """
-        bound_statements = self.bound_statements
-        return bool(bound_statements) and bound_statements[0].reserved_table.startswith(SYSTEM_PREFIX)
+        states = self.states
+        return bool(states) and states[0].bound.reserved_table.startswith(SYSTEM_PREFIX)
 
     def _may_read(self, table: TableDef) -> bool:
         contexts = [statement.context for statement in self.statements if not statement.is_internal]
@@ -502,21 +502,21 @@ class OneShotRequest:
             self.watcher.announce(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.statements[0]
-        bound_statements = self.bound_statements
+        states = self.states
         # The trace keeps the cluster's own routine work apart, so that it does not displace the attempts of users.
         is_routine = (
-            bound_statements[0].reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))
+            states[0].bound.reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))
             or first.sql == CREATE_CANARY
             or first.appends_timestamp
         )
         self._record = self._host.trace.begin(txn, number, shards, self.statements, self._record, is_routine=is_routine)
-        self._gateway.statistics.current[txn] = bound_statements
-        self._record.add_plans(bound_statements)
+        self._gateway.statistics.current[txn] = states
+        self._record.add_plans(states)
         self._record.comment = self.comment
         # The request was planned before its first attempt.
         begun_us = self.begun_us if number == 1 else self._record.begun_us
         self._record.waterfall.begin(TimingKind.ONE_SHOT, "", begun_us)
-        self._record.waterfall.on_planned(text_of(bound_statements), self._record.begun_us - begun_us)
+        self._record.waterfall.on_planned(text_of(states), self._record.begun_us - begun_us)
         return self._record
 
     def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:
@@ -567,7 +567,7 @@ class OneShotRequest:
                 code = error.info.code
                 message = error.info.message
             host.counts.abort(cause)
-            self._gateway.statistics.record_abort(self.bound_statements, self.user)
+            self._gateway.statistics.record_abort(self.states, self.user)
             host.trace.end(record, TxnState.ABORTED, code=code, cause=message)
             attempts.remember_outcome(record.txn, TxnState.ABORTED, message)
 
@@ -619,7 +619,7 @@ class OneShotRequest:
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
         """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
         error = self._gateway.attempts.failure(outcome, self._may_read)[0]
-        add_sequence_effects(error, self.bound_statements)
+        add_sequence_effects(error, self.states)
         if self._needs_steps(outcome):
             error = TransactionAborted(NEEDS_STEPS, retryable=True)
         if self._cancelled is not None and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN:

@@ -79,7 +79,7 @@ async def _statements_of(gateway: Services, one_shot: OneShotRequest) -> list[St
 def _completed(gateway: Services, one_shot: OneShotRequest, reply: Reply) -> Reply:
     """Counts a committed batch of a load, and returns the reply with a session token that has not gone back."""
     if one_shot.load_ts and reply.id and not reply.repeated:
-        row_count = one_shot.bound_statements[0].outcome.row_count
+        row_count = one_shot.states[0].row_count
         gateway.snapshots.on_batch(one_shot.user, one_shot.load_ts, one_shot.statements[0], row_count)
     reply.ts = max(reply.ts, one_shot.snapshot.session_token)
     return reply

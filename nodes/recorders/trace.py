@@ -29,7 +29,7 @@ from nodes.core.txn.messages import RefusalCause
 from nodes.recorders.passwords import CUT, without_password
 from nodes.recorders.waterfall import Waterfall
 from nodes.sql.fragments import Fragment
-from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from txstore.protocol import ids
 from txstore.protocol.namespaces import DEFAULT_DATABASE
 from txstore.protocol.requests import Statement, StatementText, TraceStep, TxnFilter, TxnState, TxnSummary
@@ -177,12 +177,12 @@ class AttemptRecord:
         else:
             self.omitted += 1
 
-    def add_plans(self, bound_statements: list[BoundStatement]) -> None:
+    def add_plans(self, states: list[RunState]) -> None:
         """Records the plans of the statements that were added last."""
         # `first` is the position of the first of these statements. Those that were omitted get no plan.
-        first = len(self.statements) + self.omitted - len(bound_statements)
+        first = len(self.statements) + self.omitted - len(states)
         for position in range(max(first, 0), len(self.statements)):
-            self.plans[position] = bound_statements[position - first].labels.outline
+            self.plans[position] = states[position - first].bound.labels.outline
 
     def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
@@ -393,13 +393,9 @@ class TraceRecorder:
         return TraceStep(at_us, self.node, role, step, {name: _plain(name, value) for name, value in fields.items()})
 
 
-def text_of(bound_statements: list[BoundStatement]) -> str:
+def text_of(states: list[RunState]) -> str:
     """Returns the text that stands for the statements of one request or call, which run together."""
-    return (
-        bound_statements[0].text
-        if len(bound_statements) == 1
-        else f"{bound_statements[0].text} -- and {len(bound_statements) - 1} more"
-    )
+    return states[0].bound.text if len(states) == 1 else f"{states[0].bound.text} -- and {len(states) - 1} more"
 
 
 def ballot_text(ballot: int) -> str:

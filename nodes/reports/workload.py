@@ -218,7 +218,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     texts = [without_password(statement.sql[:CHARACTERS_SHOWN]) for statement in statements]
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     listed.namespaces = tuple([driver.catalog.namespace_for(statement.context.database) for statement in statements])
-    listed.plans = [bound.labels.outline for bound in request.bound_statements[:STATEMENTS_SHOWN]]
+    listed.plans = [state.bound.labels.outline for state in request.states[:STATEMENTS_SHOWN]]
     listed.rows_read = request.ddl.rows_read if request.ddl else 0
     listed.bytes_read = request.snapshot.access.bytes_read if request.snapshot.access else 0
     listed.rows_written = request.locking.rows_written if request.locking else 0
@@ -238,7 +238,7 @@ def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     if state == RequestState.IDLE:
         listed.idle_ms = max(0, driver.env.clock_us() - paused_us) // 1_000
     listed.plans = [
-        bound.labels.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]
+        state.bound.labels.outline for state in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]
     ]
     return listed
 

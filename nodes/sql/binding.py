@@ -26,7 +26,6 @@ from nodes.sql.plans.kinds import (
     EXPLAIN_COLUMNS,
     ConstraintsPlan,
     DdlStatementPlan,
-    EntryVersions,
     ExplainPlan,
     MaintenancePlan,
     Plan,
@@ -137,6 +136,7 @@ class ParameterEncoder:
 
 # Maps each shard that a statement touches to the locks that it needs there.
 LocksByShard = dict[int, list[Lock]]
+Pushdown = tuple[dict[int, Fragment], MergePlan]  # as in `BoundStatement`
 
 
 class KeyLocator:
@@ -303,8 +303,8 @@ class SearchBinder:
                 FixedShardRouter(0, [Lock(table.id, b"", LockMode.S)]) if is_catalog else KeyRouter(table, search.route)
             )
 
-    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        """Returns the statement with the number `statement`, bound to the `values` of its parameters and clocks."""
+    def bind(self, statement: int, values: list[Value], shards: ShardMap) -> Pushdown:
+        """Binds the statement with the number `statement` to the `values` of its parameters and clocks."""
         search = self._search
         merge = self._merge
         pool = values + search.constants if search.constants else values
@@ -330,7 +330,7 @@ class SearchBinder:
         fragments = {
             shard: self._fragment(statement, texts, values, locks, row_locks) for shard, locks in targets.items()
         }
-        return BoundStatement(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
+        return fragments, merge
 
     def _fragment(
         self, statement: int, texts: ShardSql, values: list[Value], locks: list[Lock], row_locks: Any
@@ -383,8 +383,8 @@ class InsertBinder:
         self._table_lock = Lock(table.id, b"", LockMode.IX)
         self._head = insert_head(table)
 
-    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        """Computes the complete rows, and returns a statement with a fragment for each shard that gets some of them.
+    def bind(self, statement: int, values: list[Value], shards: ShardMap) -> Pushdown:
+        """Computes the complete rows, and returns a fragment for each shard that gets some of them.
 
         Raises ConstraintViolation for NULL in a key, and TooLarge with LONG_KEY if PostgreSQL must run the INSERT.
         """
@@ -411,7 +411,7 @@ class InsertBinder:
             for shard, rows in values_of.items()
         }
         merge = self._merge if len(fragments) == 1 else MergePlan(self._merge.decode, order=order)
-        return BoundStatement(PlanKind.INSERT, fragments, merge, self._plan.columns, expect_rows)
+        return fragments, merge
 
     def _key_of(self, row: list[Value]) -> list[Value]:
         """Returns the row's primary key. Raises ConstraintViolation if it contains NULL."""
@@ -492,105 +492,85 @@ def _has_integer_literals(plan: QueryPlan) -> bool:
 
 
 class DataBinder:
-    """Binds a plan that reads or writes rows. The shards confirm its `grants`, unless these are empty."""
+    """Binds a plan that reads or writes rows. `unbound` has all of the result that no value changes."""
 
-    def __init__(self, plan: QueryPlan | MaintenancePlan, grants: EntryVersions) -> None:
+    def __init__(self, plan: QueryPlan | MaintenancePlan, unbound: BoundStatement) -> None:
         self._plan = plan
-        self._grants = grants
-        self._granting_ids = tuple([id for _, id, _ in plan.grants])
-        self._reads_only = plan.kind in (PlanKind.SELECT, PlanKind.JUDGE_UNDO) and not plan.changed
-        self._columns = plan.columns if isinstance(plan, QueryPlan) else ()
-        self._merge = MergePlan(tuple([at for at, column in enumerate(self._columns) if types.decoder(column.type)]))
+        self._unbound = unbound
         self._pushdown: SearchBinder | InsertBinder | None = None
         if isinstance(plan, QueryPlan) and isinstance(plan.pushdown, SearchPlan):
-            self._pushdown = SearchBinder(plan, plan.pushdown, self._merge)
+            self._pushdown = SearchBinder(plan, plan.pushdown, unbound.merge)
         elif isinstance(plan, QueryPlan) and isinstance(plan.pushdown, InsertPlan):
-            self._pushdown = InsertBinder(plan, plan.pushdown, self._merge)
+            self._pushdown = InsertBinder(plan, plan.pushdown, unbound.merge)
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
         plan = self._plan
+        fragments: dict[int, Fragment] = {}
+        merge = self._unbound.merge
         if self._pushdown is not None:
-            bound = self._pushdown.bind(statement, values, shards, expect_rows)
-        else:
-            bound = BoundStatement(plan.kind, {}, self._merge, self._columns, expect_rows)
-        if (gathered := plan.gathered) is not None:
-            if isinstance(inline_plan := gathered.inline_plan, InlineInsert) and inline_plan.arrays:
-                gathered = _with_row_count(gathered, inline_plan, values)
-            bound.gathered = GatherStatement(gathered, values, plan.entries)
-        bound.reads_only = self._reads_only
-        bound.catalog = plan.catalog
-        bound.grants = self._grants
-        bound.granting_ids = self._granting_ids
-        if absent := plan.absent:
-            bound.absent = absent
-            for fragment in bound.fragments.values():
-                fragment.absent = absent
-            if bound.gathered is not None:
-                bound.gathered.absent = absent
-        return bound
+            fragments, merge = self._pushdown.bind(statement, values, shards)
+            for fragment in fragments.values():
+                fragment.absent = plan.absent
+                # A single shard checks the count itself, because it may commit before the gateway sees the rows.
+                if expect_rows >= 0 and len(fragments) == 1:
+                    fragment.expect_rows = expect_rows
+        gathered = None
+        if (gather_plan := plan.gathered) is not None:
+            if isinstance(inline_plan := gather_plan.inline_plan, InlineInsert) and inline_plan.arrays:
+                gather_plan = _with_row_count(gather_plan, inline_plan, values)
+            gathered = GatherStatement(gather_plan, values, plan.entries, absent=plan.absent)
+        return replace(self._unbound, fragments=fragments, merge=merge, expect_rows=expect_rows, gathered=gathered)
 
 
-class ExplainBinder:
-    """Binds the query of an EXPLAIN, and marks it as explained."""
-
-    def __init__(self, plan: ExplainPlan) -> None:
-        self._plan = plan
-        self._query = DataBinder(plan.query, [])
-
-    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        plan = self._plan
-        pushdown = plan.query.pushdown
-        bound = self._query.bind(statement, values, shards, expect_rows)
-        bound.reads_only = bound.reads_only or not plan.is_carried_out
-        bound.is_explained = True
-        bound.is_carried_out = plan.is_carried_out
-        bound.explain_format = plan.format
-        bound.searched_table = pushdown.table if isinstance(pushdown, SearchPlan) else None
-        return bound
-
-
-class ConstraintsBinder:
-    """Binds SET CONSTRAINTS, which has no values."""
-
-    def __init__(self, plan: ConstraintsPlan) -> None:
-        self._constraints = plan.constraints, plan.defers
-
-    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        bound = BoundStatement(PlanKind.CONSTRAINTS, {}, MergePlan(), (), expect_rows, reads_only=True)
-        bound.constraints = self._constraints
-        return bound
-
-
-class DdlBinder:
-    """Binds a schema change, which is planned only when it runs."""
-
-    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        return BoundStatement(PlanKind.DDL, {}, MergePlan(), (), expect_rows)
-
-
-def _binder_for(plan: Plan) -> DataBinder | ExplainBinder | ConstraintsBinder | DdlBinder:
+def _unbound(plan: Plan) -> BoundStatement:
+    """Returns the statement of a plan without all that depends on values, such as its fragments."""
     match plan:
         case QueryPlan():
-            return DataBinder(plan, plan.grants if _is_checked_first(plan) else [])
+            return replace(_unbound_data(plan), grants=plan.grants if _is_checked_first(plan) else [])
         case ExplainPlan():
-            return ExplainBinder(plan)
+            query = _unbound_data(plan.query)
+            pushdown = plan.query.pushdown
+            return replace(
+                query,
+                reads_only=query.reads_only or not plan.is_carried_out,
+                is_explained=True,
+                is_carried_out=plan.is_carried_out,
+                explain_format=plan.format,
+                searched_table=pushdown.table if isinstance(pushdown, SearchPlan) else None,
+            )
         case MaintenancePlan():
-            return DataBinder(plan, [])
+            return _unbound_data(plan)
         case ConstraintsPlan():
-            return ConstraintsBinder(plan)
-        case DdlStatementPlan():
-            return DdlBinder()
+            constraints = plan.constraints, plan.defers
+            return replace(_labelled(plan, PlanKind.CONSTRAINTS), reads_only=True, constraints=constraints)
+        case DdlStatementPlan():  # a schema change is planned only when it runs
+            return _labelled(plan, PlanKind.DDL)
 
 
-def _labels_of(plan: StatementPlan) -> PlanLabels:
+def _unbound_data(plan: QueryPlan | MaintenancePlan) -> BoundStatement:
+    columns = plan.columns if isinstance(plan, QueryPlan) else ()
+    return replace(
+        _labelled(plan, plan.kind),
+        merge=MergePlan(tuple([at for at, column in enumerate(columns) if types.decoder(column.type)])),
+        columns=columns,
+        reads_only=plan.kind in (PlanKind.SELECT, PlanKind.JUDGE_UNDO) and not plan.changed,
+        catalog=plan.catalog,
+        absent=plan.absent,
+        granting_ids=tuple([id for _, id, _ in plan.grants]),
+    )
+
+
+def _labelled(plan: StatementPlan, kind: PlanKind) -> BoundStatement:
+    """Returns a statement that has only what all types of plans have."""
+    labels = PlanLabels(plan.generic_text, plan.namespace)
     if isinstance(plan, QueryPlan):
-        return PlanLabels(plan.generic_text, plan.namespace, plan.outline, plan.wanted_indexes)
-    return PlanLabels(plan.generic_text, plan.namespace)
+        labels = PlanLabels(plan.generic_text, plan.namespace, plan.outline, plan.wanted_indexes)
+    return BoundStatement(kind, {}, MergePlan(), (), -1, text=plan.text, zone=plan.times.zone, labels=labels)
 
 
 class Binder:
-    """Holds a plan with all that binding can compute in advance. It converts the parameters, and leaves the rest to the
-    binder for the plan's type.
+    """Holds a plan with all that binding can compute in advance. It converts the parameters, and leaves the rest to a
+    `DataBinder`, if the plan uses rows.
 
     `base` is the plan, or that of an explained query. It has a `template` if literals have become its last parameters.
     """
@@ -607,8 +587,8 @@ class Binder:
         # A parameter of a type that the engine does not know may be an array, whose elements the gateway must count.
         self.has_lists = any(type_name not in types.NATIVE.values() for type_name in base.parameters)
         self._has_integer_literals = query is not None and _has_integer_literals(query)
-        self._labels = _labels_of(base)
-        self._for_type = _binder_for(plan)
+        self._unbound = _unbound(plan)
+        self._data = DataBinder(base, self._unbound) if isinstance(base, (QueryPlan, MaintenancePlan)) else None
 
     def bind(
         self,
@@ -626,11 +606,9 @@ class Binder:
         -1 unless the statement must have that row count. Raises BadRequest for missing or invalid parameters.
         """
         values = self.arguments.values(params, now, statement_us, as_text)
-        bound = self._for_type.bind(statement, values, shards, expect_rows)
-        bound.text = self.base.text
-        bound.labels = self._labels
-        bound.zone = self.base.times.zone
-        return bound
+        if self._data is None:
+            return replace(self._unbound, expect_rows=expect_rows)
+        return self._data.bind(statement, values, shards, expect_rows)
 
     def literals_of(self, text: SplitText) -> list[str] | None:
         """Returns the last parameters of this template for a text of its shape, or None if it may not run with them.
@@ -672,18 +650,18 @@ class Binder:
         columns = plan.columns if isinstance(plan, QueryPlan) else ()
         if isinstance(self.plan, ExplainPlan):
             columns = EXPLAIN_COLUMNS[self.plan.format]
-        bound = BoundStatement(PlanKind.SELECT, {}, MergePlan(), columns, -1, reads_only=True)
-        bound.text = plan.text
-        bound.labels = PlanLabels(plan.generic_text, plan.namespace)
-        # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
-        bound.catalog = 0
         parameters = plan.parameters[: -len(self.template.literals)] if self.template else plan.parameters
-        bound.description = Description(parameters, False, plan.type_ids, False, False)
+        description = Description(parameters, False, plan.type_ids, False, False)
         if isinstance(plan, (QueryPlan, MaintenancePlan)) and (gathered := plan.gathered) is not None:
             only_session = gathered.has_effects and not plan.entries
             uses_sequences = gathered.sets_sequences or bool(gathered.sequences)
             may_have_effects = gathered.runs_code or gathered.has_effects or uses_sequences
-            bound.description = Description(
+            description = Description(
                 parameters, gathered.reads_catalogs, plan.type_ids, only_session, may_have_effects
             )
-        return bound
+        return replace(
+            BoundStatement(PlanKind.SELECT, {}, MergePlan(), columns, -1, reads_only=True, text=plan.text),
+            labels=PlanLabels(plan.generic_text, plan.namespace),
+            catalog=0,  # any value but -1 makes the gateway ask `s0`
+            description=description,
+        )

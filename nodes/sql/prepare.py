@@ -21,6 +21,7 @@ from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.plans.bound import BoundStatement, Caller, PreparedRequest
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.plans.kinds import DataPlan, ExplainPlan, Plan, PlanKind, QueryPlan, Template
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_LENGTH, ParameterStyle, style_of
@@ -300,45 +301,54 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     bound = binder.bind(
         number, statement.params, shards, statement.expect_rows, now_us, statement.as_text, statement.statement_us
     )
-    add_options(bound, statement)
+    bound = with_options(bound, statement)
     if statement.page is not None or statement.in_pages:
-        _choose_paging(statement, bound)
+        bound = _with_paging(statement, bound)
     if not isinstance(plan, DataPlan):
         return bound
     # The caller knows the user, and refuses these uses (`check_reserved_table`, `refuse_locks_on_system_tables`).
     for name in plan.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
-            bound.reserved_table = name
+            bound = replace(bound, reserved_table=name)
     for name, _, _ in plan.entries:
         if name in COORDINATION_TABLES and not statement.is_internal:
-            bound.unlockable_table = name
-        if name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal):
-            bound.reserved_table = name
-        if statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
-            bound.reserved_table = name
+            bound = replace(bound, unlockable_table=name)
+        is_private = name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal)
+        if is_private or statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
+            bound = replace(bound, reserved_table=name)
     return bound
 
 
-def add_options(bound: BoundStatement, statement: Statement) -> None:
-    """Adds what the request and the session of the `statement` say about it to its `bound` plan."""
-    if bound.gathered is not None:
-        bound.gathered.statement_us = statement.statement_us
-        bound.gathered.session = statement.session
-        bound.gathered.cluster_rows = statement.cluster_rows
-        bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
-        bound.gathered.random_seed = statement.random_seed
-        if statement.writes and bound.gathered.plan.runs_code and not bound.is_dry_run:
-            bound.reads_only = False
-        bound.gathered.unused = statement.drawn
-        if (part := statement.copy_part) is not None:
-            bound.gathered.copy_part = part
-            bound.gathered.plan = replace(bound.gathered.plan, sequences=bound.gathered.plan.sequences_for(part.rows))
-        if bound.gathered.plan.notifies and not statement.session and not bound.is_dry_run:
-            bound.reads_only = False  # the gateway writes the notifications
-        bound.gathered.may_spool = statement.may_spool or statement.page is not None
-    bound.as_text = statement.as_text
-    bound.caller = caller_of(statement)
-    bound.from_json = statement.from_json and not statement.as_text
+def with_options(bound: BoundStatement, statement: Statement) -> BoundStatement:
+    """Returns the `bound` plan with what the request and the session of its `statement` say about it."""
+    reads_only = bound.reads_only
+    if (gathered := bound.gathered) is not None:
+        plan = gathered.plan
+        # Without a session, the gateway writes the notifications.
+        if (statement.writes and plan.runs_code) or (plan.notifies and not statement.session):
+            reads_only = reads_only and bound.is_dry_run
+        if statement.copy_part is not None:
+            plan = replace(plan, sequences=plan.sequences_for(statement.copy_part.rows))
+        gathered = replace(
+            gathered,
+            plan=plan,
+            random_seed=statement.random_seed,
+            statement_us=statement.statement_us,
+            session=statement.session,
+            lock_timeout_ms=statement.lock_timeout_ms,
+            may_spool=statement.may_spool or statement.page is not None,
+            unused=statement.drawn,
+            copy_part=statement.copy_part,
+            cluster_rows=statement.cluster_rows,
+        )
+    return replace(
+        bound,
+        reads_only=reads_only,
+        from_json=statement.from_json and not statement.as_text,
+        gathered=gathered,
+        as_text=statement.as_text,
+        caller=caller_of(statement),
+    )
 
 
 def caller_of(statement: Statement) -> Caller:
@@ -350,9 +360,9 @@ def caller_of(statement: Statement) -> Caller:
     return Caller(context.database, context.role_id, statement.application[:NAME_BYTES], is_internal, is_further_part)
 
 
-def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
+def _with_paging(statement: Statement, bound: BoundStatement) -> BoundStatement:
     """Chooses between the fragments and the gathered plan, for a statement that asks for a `page` of its result, or
-    that runs `in_pages` because it was too large for the shards. It removes the other one from `bound`.
+    that runs `in_pages` because it was too large for the shards. Returns it without the other one.
 
     Such a SELECT has a gathered plan even if the shards could run it.
     """
@@ -361,14 +371,14 @@ def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
     if page is not None and page.shard:
         check_divisible(None if gathered is None else gathered.plan)
     if page is not None and gathered is not None and _is_streamed(gathered.plan, statement.may_spool):
-        gathered.page = page
-        bound.fragments = {}
-    elif page is not None and page.after:
+        return replace(bound, fragments={}, gathered=replace(gathered, page=page))
+    if page is not None and page.after:
         raise invalid_cursor()
-    elif gathered is not None and statement.in_pages:
-        bound.fragments = {}
-    elif gathered is not None and bound.fragments and not uses_index(gathered.plan):
-        bound.gathered = None
+    if gathered is not None and statement.in_pages:
+        return replace(bound, fragments={})
+    if gathered is not None and bound.fragments and not uses_index(gathered.plan):
+        return replace(bound, gathered=None)
+    return bound
 
 
 def _is_streamed(plan: GatherPlan, may_spool: bool) -> bool:
@@ -401,9 +411,9 @@ def check_reserved_table(reserved_table: str, user: int) -> None:
         raise BadRequest(message, sqlstate="42501")
 
 
-def refuse_locks_on_system_tables(bound_statements: list[BoundStatement], user: int) -> None:
+def refuse_locks_on_system_tables(states: list[RunState], user: int) -> None:
     """Raises NotSupported if a user reads one of COORDINATION_TABLES. Call it for statements that take locks."""
-    for number, bound in enumerate(bound_statements):
-        if user and bound.unlockable_table:
-            message = f"a read of {bound.unlockable_table} that takes locks, because it would stop everybody else"
+    for number, state in enumerate(states):
+        if user and (table := state.bound.unlockable_table):
+            message = f"a read of {table} that takes locks, because it would stop everybody else"
             raise NotSupported(f"{message}: ask in a read-only transaction", statement=number)

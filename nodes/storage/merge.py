@@ -17,6 +17,7 @@ from nodes.sql.fragments import ShardRows
 from nodes.sql.plans.bound import BoundStatement, MergePlan
 from nodes.sql.plans.pushdown import MATCHES
 from nodes.sql.pushdown.planner import GATHERED
+from nodes.sql.run_state import RunState
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.sql.values.functions import close_scratch_connection, scratch_connection
 from nodes.sql.values.text_format import format_rows
@@ -29,24 +30,28 @@ from txstore.protocol.requests import Result, Value
 MAX_COLUMNS = 2_000  # of a table in SQLite
 
 
-def results_of(bound_statements: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
-    """Returns each statement's result from the shards' rows, and sets its `rows_read`.
+def results_of(states: Sequence[RunState], rows: dict[str, list[ShardRows]]) -> list[Result]:
+    """Returns each statement's result from the shards' rows, and counts them in its state.
 
     `rows` maps a shard's name, such as `s1`, to the results of its fragments, in the order of the statements. Raises
     StoreError for the first statement that fails or misses its `expect_rows`, and BudgetExceeded if merging takes too
     long for the event loop.
     """
-    rows_by_statement: list[dict[int, ShardRows]] = [{} for _ in bound_statements]
     remaining = {shard: iter(shard_rows) for shard, shard_rows in rows.items()}
     results = []
-    for number, bound in enumerate(bound_statements):
-        bound.outcome.rows_read = 0
+    for number, state in enumerate(states):
+        bound = state.bound
+        answers: dict[int, ShardRows] = {}
+        state.rows_read = 0
         for shard in bound.fragments:
-            answer = next(remaining[f"s{shard}"])
-            rows_by_statement[number][shard] = answer
-            bound.outcome.rows_read += max(answer.scanned, answer.row_count)
+            answers[shard] = answer = next(remaining[f"s{shard}"])
+            state.rows_read += max(answer.scanned, answer.row_count)
+        if bound.merge.sql and bound.labels.wanted_indexes and bound.merge.names[-1] == MATCHES:
+            matches = sum([row[-1] for answer in answers.values() for row in answer.rows])
+            state.matches_by_table = {bound.labels.wanted_indexes[0].table_id: matches}
         try:
-            results.append(check_row_count(bound, merge(bound, rows_by_statement[number])))
+            results.append(check_row_count(bound, merge(bound, answers)))
+            state.row_count = results[-1].row_count
         except StoreError as error:
             error.info.statement = number
             raise
@@ -77,9 +82,6 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     elif plan.sql:
         merged = _query(plan, rows)
         count = len(merged)
-        if bound.labels.wanted_indexes and plan.names[-1] == MATCHES:
-            matches = sum([row[-1] for response in rows.values() for row in response.rows])
-            bound.outcome.matches_by_table = {bound.labels.wanted_indexes[0].table_id: matches}
     else:
         merged = _concatenate(plan, rows)
         count = sum(response.row_count for response in rows.values())

@@ -84,7 +84,7 @@ class ReceivedPlans:
         work = _evaluation_in(task)
         if work is not None and work.plan_id:
             kept = self._plans.setdefault(work.plan_id, KeptPlan(work.plan_id, work.gathered.plan, work.columns))
-            work.gathered.plan = kept.plan
+            work.gathered = replace(work.gathered, plan=kept.plan)
             work.columns = kept.columns
 
     def clear(self) -> None:

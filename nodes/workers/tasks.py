@@ -63,6 +63,7 @@ from nodes.sql.gather.steps import (
 from nodes.sql.gather.union_choice import ChooseUnions, UniteKeys
 from nodes.sql.moving import MatchRows, RowSearch
 from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from nodes.sql.sampling import ComputeStatistics
 from nodes.sql.schema import EntryKind
 from nodes.sql.undo import CountQuery, CountRows, LocateChanged
@@ -96,11 +97,10 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
         The results are one encoded list. If the client uses JSON, they are a list of Results instead, in which the
         large ones are already JSON text.
         """
-        results = results_of(self.bound_statements, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
+        states = [RunState(bound) for bound in self.bound_statements]
+        results = results_of(states, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded = msgspec.msgpack.encode(results)
-        counts = [
-            (result.row_count, self.bound_statements[number].outcome.rows_read) for number, result in enumerate(results)
-        ]
+        counts = [(state.row_count, state.rows_read) for state in states]
         if len(encoded) > MAX_BYTES:
             raise results_too_large()
         if not any(bound.from_json for bound in self.bound_statements):

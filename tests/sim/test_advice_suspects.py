@@ -10,8 +10,9 @@ import pytest
 
 from nodes.gateway.statistics.collector import PERIOD_TICKS
 from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
-from nodes.sql.plans.bound import BoundStatement, MergePlan, RunOutcome
+from nodes.sql.plans.bound import BoundStatement, MergePlan
 from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.run_state import RunState
 from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession, reported_periods
@@ -180,8 +181,8 @@ def loops_in(texts: list[str], txn: str = "", pause: int = 0) -> list[tuple[str,
     for number, text in enumerate(texts):
         kind = PlanKind.INSERT if text.startswith("add") else PlanKind.SELECT
         row_count = int(text.partition(" ")[2].removesuffix(" LIMIT ?") or 1)
-        bound = BoundStatement(kind, {}, MergePlan(), (), -1, text=text, outcome=RunOutcome(row_count))
-        finder.on_call(bound, txn, 0.0, number * pause)
+        bound = BoundStatement(kind, {}, MergePlan(), (), -1, text=text)
+        finder.on_call(RunState(bound, row_count), txn, 0.0, number * pause)
     finder.close()
     return [(loop.before, loop.text, loop.calls) for loop in loops]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from math import ceil
 
-from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.state import Execution
 from nodes.postgres.execution.operands import BuildTokenQueries
 from nodes.sql.gather import token_searches
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH
@@ -18,7 +18,6 @@ from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.steps import LimitCandidates, PlanRead
 from nodes.sql.gather.token_queries import QueryUnion
 from nodes.sql.gather.token_searches import Candidates
-from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.gathered import TokenSearch
 from nodes.sql.schema import TableDef
 from txstore.errors import SnapshotTooOld
@@ -29,10 +28,10 @@ FIRST_LIMIT = 16  # on each shard, if there are several ways to search
 class CandidateFinder:
     """Runs the token searches of one statement, and keeps their results for its later pages and longer reads."""
 
-    def __init__(self, reads: ShardReads, gathered: GatherStatement, catalog_ts: int) -> None:
-        self._reads = reads
-        self._gathered = gathered
-        self._catalog_ts = catalog_ts
+    def __init__(self, execution: Execution) -> None:
+        self._reads = execution.reads
+        self._execution = execution
+        self._catalog_ts = execution.catalog_ts
         # These three are by the number of the scan.
         self._unions: dict[int, list[QueryUnion]] = {}
         self._found: dict[int, Candidates] = {}
@@ -53,7 +52,7 @@ class CandidateFinder:
     async def _find(self, number: int, search: TokenSearch, read: PlanRead, last_limit: int) -> None:
         """Notes the candidates of a scan, unless a shard has more than `last_limit`."""
         context = read.context
-        indexes = self._gathered.plan.tables[read.scan.table].indexes
+        indexes = self._execution.gathered.plan.tables[read.scan.table].indexes
         last_limit = min(last_limit, context.max_rows or last_limit)
         if last_limit and number not in self._unions:
             self._unions[number] = await self._build(search)
@@ -71,7 +70,7 @@ class CandidateFinder:
             self._exceeded[number] = limit
 
     async def _build(self, search: TokenSearch) -> list[QueryUnion]:
-        gathered = self._gathered
+        gathered = self._execution.gathered
         plan = gathered.plan
         parameters = [(plan.parameters[position], gathered.values[position]) for position in search.parameters]
         now_us = gathered.values[-1]  # the transaction's time follows the parameters

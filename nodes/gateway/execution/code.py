@@ -109,14 +109,12 @@ class CodeRunner:
         self._gateway = execution.gateway
         self._reads = execution.reads
         self._bound = execution.bound
-        self._gathered = execution.gathered
         self._original = execution.plan
         self._marks = execution.marks
         self._rows = GatheredRows(execution, may_use_files=True)
         self._reader = ScanReader(execution)
         self._foreign = ForeignRows(execution, self._reader, self._rows)
         self._runs = PostgresRuns(execution, self._rows, self._bound.is_explained)
-        self._bound.outcome.discovered = self._gathered
         self._writer = writer = execution.reads.access.writer
         modes = {} if writer is None else writer.modes
         may_write = self._bound.is_explained or not self._bound.reads_only
@@ -125,7 +123,7 @@ class CodeRunner:
         )
         self._discovery.log_directory = f"{self._rows.directory}log"
         if failures:
-            self._gathered.unused = dict(failures[-1].drawn)
+            self._execution.amend(unused=dict(failures[-1].drawn))
         self._is_external = False  # the runs use temporary files
         self._has_new_rows = False  # the reads after the last run have found some
         self._narrow_runs = 0  # the number of runs after which that was so
@@ -149,6 +147,10 @@ class CodeRunner:
         self._expected: dict[int, list[bytes]] = {}
 
     @property
+    def _gathered(self) -> GatherStatement:
+        return self._execution.gathered
+
+    @property
     def _plan(self) -> GatherPlan:
         return self._execution.plan
 
@@ -160,6 +162,7 @@ class CodeRunner:
             is_replayed = self.replay is not None
         finally:
             self._limit_lock_waits(0)
+            self._execution.state.discovered = self._gathered
             if self._discovery.has_run_ddl and not is_replayed:
                 self._gateway.spool.delete(self._discovery.log_directory)
         assert isinstance(result, msgspec.Raw), "only a worker runs code"
@@ -212,7 +215,7 @@ class CodeRunner:
             row_count = sum([batch.row_count for batch in own_rows.batches])
         for table, packed in await read_expected(self._execution, profile.lookups, own_rows):
             self._expected[table.id] = list(dict.fromkeys([*self._expected.get(table.id, []), *packed]))
-            self._gathered.entries = [*self._gathered.entries, (table.name, table.id, table.version)]
+            self._execution.amend(entries=[*self._gathered.entries, (table.name, table.id, table.version)])
         if not profile.is_steady or not profile.draws or not row_count:
             return
         # The rows are locked first, so that statements on the same row get their values in the order in which they run.
@@ -221,9 +224,9 @@ class CodeRunner:
         entries = [self._gateway.catalog.table_of(id) for id in profile.draws if id not in planned]
         expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]  # -1: the count is unknown
         self._adopt(replace(self._plan, sequences=self._plan.sequences + expected))
-        self._gathered.entries = self._gathered.entries + [
-            (added.name, added.id, added.version) for added, _ in expected
-        ]
+        self._execution.amend(
+            entries=self._gathered.entries + [(added.name, added.id, added.version) for added, _ in expected]
+        )
         self._has_guessed = True
         with self._execution.inherit_priority():
             ranges = await self._execution.sequence_ranges()
@@ -273,12 +276,13 @@ class CodeRunner:
         row_count = outcome.row_count if has_own_scan else 1
         if not row_count:
             return replace(before or profile, needs_only_own_rows=False)
-        draws = {id: count // row_count for id, (_, _, count) in (self._bound.outcome.drawn or {}).items()}
+        draws = {id: count // row_count for id, (_, _, count) in (self._execution.state.drawn or {}).items()}
         is_steady = before is not None and before.draws == draws
         return replace(profile, draws=draws, is_steady=is_steady, needs_only_own_rows=self._has_all_own_rows)
 
     def _adopt(self, plan: GatherPlan) -> None:
-        self._execution.plan = self._gathered.plan = plan
+        self._execution.plan = plan
+        self._execution.amend(plan=plan)
         self._rows.follow_plan()
 
     async def _task(self) -> EvaluateCode:
@@ -321,14 +325,14 @@ class CodeRunner:
         had_profile = self._discovery.profile is not None
         # The run has met further sequences. So the ranges are made anew, and get the values that are already taken.
         if (run.plan.sequences, run.plan.sets_sequences) != (self._plan.sequences, self._plan.sets_sequences):
-            self._gathered.unused = {**(self._gathered.unused or {}), **ranges.blocks()}
+            self._execution.amend(unused={**(self._gathered.unused or {}), **ranges.blocks()})
             self._execution.ranges = None
         self._adopt(run.plan)
         self._foreign.add_scans()
         self._clock_readings = run.result.clock_readings
         self._runs.keep_for_restart(self._clock_readings[: run.readings_before_tables])
         self._scan_count += len(run.plan.scans)
-        self._gathered.entries = run.entries
+        self._execution.amend(entries=run.entries)
         self._discovery = run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
         if had_profile and run.is_complete:  # the worker may have added sequences
@@ -471,7 +475,7 @@ class CodeRunner:
             # A statement that has only stopped keeps its values for its next run.
             if self._has_guessed and stopped_statement(outcome.error) is None:
                 await ranges.give_back_unused(outcome.seq_states)
-            self._bound.outcome.drawn = ranges.blocks()
+            self._execution.state.drawn = ranges.blocks()
             await self._runs.conclude(outcome)
         if access is not None and not self._bound.is_explained:
             for name, defers in run.modes.items():
@@ -498,7 +502,7 @@ class CodeRunner:
             recording,
             statement=self._gathered,
             lock_timeout_ms=run.lock_timeout_ms,
-            drawn=self._bound.outcome.drawn or {},
+            drawn=self._execution.state.drawn or {},
             sequence_starts=[starts[id] for id in sorted(starts) if id in changed],
         )
 
@@ -508,7 +512,7 @@ class CodeRunner:
         """Sets the lock timeout that the code has asked for. 0 restores that of the statement."""
         if self._writer is not None:
             self._writer.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
-        self._gathered.lock_timeout_ms = timeout_ms or self._lock_timeout_ms  # for sequences
+        self._execution.amend(lock_timeout_ms=timeout_ms or self._lock_timeout_ms)  # for sequences
         if self._execution.ranges is not None:
             self._execution.ranges.lock_timeout_ms = self._gathered.lock_timeout_ms
 

@@ -18,6 +18,7 @@ from nodes.sql.plans.bound import BoundStatement, GatherStatement, MergePlan
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.plans.pushdown import CLOCKS
+from nodes.sql.run_state import RunState
 from txstore.protocol.requests import Result, Statement
 
 MAX_FIRED_NOTICES = 1_000  # further notices are dropped
@@ -51,9 +52,8 @@ async def fire_triggers(
             reads = new_reads()
             # The triggers of a temporary table may write to a database that a move has closed meanwhile.
             reads.absent = next_markers(require_database(gateway.catalog.table, plan.context.database))
-            execution = Execution(
-                gateway, reads, 0, BoundStatement(PlanKind.CALL, {}, MergePlan(), (), -1), gathered, 0
-            )
+            state = RunState(BoundStatement(PlanKind.CALL, {}, MergePlan(), (), -1, gathered=gathered))
+            execution = Execution(gateway, reads, 0, state, gathered, 0)
             result = msgspec.msgpack.decode(await CodeRunner(execution, due.events, []).run(), type=Result)
             fired.notices = (fired.notices + result.notices)[:MAX_FIRED_NOTICES]
             fired.effects += result.effects

@@ -16,7 +16,7 @@ import msgspec
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
 from nodes.gateway.execution.services import Services
-from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import OnCommit
 from txstore.errors import ConstraintViolation, StoreError
 from txstore.protocol import notifications
@@ -53,16 +53,13 @@ def has_last_writes(gateway: Services, access: LockingAccess) -> bool:
     return bool(access.events or access.notified or emptying_statements(gateway, access))
 
 
-def add_sequence_effects(error: StoreError, bound_statements: list[BoundStatement]) -> None:
+def add_sequence_effects(error: StoreError, states: list[RunState]) -> None:
     """Adds the statements' nextval and setval to a ConstraintViolation, for their SQL session.
 
     The shards check constraints after the evaluation, whose values of sequences still count for `currval`.
     """
     effects = [
-        effect
-        for bound in bound_statements
-        if bound.gathered and bound.gathered.session
-        for effect in bound.outcome.effects
+        effect for state in states if state.bound.gathered and state.bound.gathered.session for effect in state.effects
     ]
     if isinstance(error, ConstraintViolation) and (
         drawn := [effect for effect in effects if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL)]

@@ -78,6 +78,7 @@ from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.plans.pushdown import Aggregation
+from nodes.sql.run_state import RunState
 from nodes.workers.tasks import results_too_large
 from txstore.errors import NotSupported, SnapshotTooOld, StoreError, TooLarge
 from txstore.protocol.effects import Effect
@@ -97,14 +98,14 @@ _MAINTENANCE: dict[PlanKind, Callable[[Execution], Awaitable[GatherResult]]] = {
 }
 
 T = TypeVar("T")
-OnPlanned = Callable[[list[BoundStatement]], None]
+OnPlanned = Callable[[list[RunState]], None]
 Replay = Callable[[Statement, Recording, int, int], Awaitable[list[Effect] | ReplayFailure]]  # see replay.py
 
 
 class StatementRun:
     """Takes the `statements` of one call from their texts to their results, for `user` and until the tick `deadline`.
 
-    It owns their plans, of which `bound_statements` are the latest, and their restarts. `reads_latest` is as in
+    It owns their plans, of which `states` has the latest, and their restarts. `reads_latest` is as in
     `StatementProcessor.plan`. The coroutines raise the StoreError for the client.
     """
 
@@ -117,10 +118,10 @@ class StatementRun:
         reads_latest: bool = False,
     ) -> None:
         self.statements = statements
-        self.bound_statements: list[BoundStatement] = []
+        self.states: list[RunState] = []
         self.now_us = 0  # the time that now() shows; outside a transaction, that of its latest plans
-        self._is_planned = False  # the next run can use `bound_statements`
-        self._given = statements, self.bound_statements  # as they were before their first run in a transaction
+        self._is_planned = False  # the next run can use `states`
+        self._given = statements, self.states  # as they were before their first run in a transaction
         self._reads_latest = reads_latest
         self._gateway = gateway
         self._user = user
@@ -131,25 +132,26 @@ class StatementRun:
 
     # -- the first plans, which the first run makes unless it gets them in one of these ways
 
-    def adopt(self, known: BoundStatement) -> bool:
+    def adopt(self, known: RunState) -> bool:
         """Takes the plan that a session has for its only statement. Returns False if that cannot be used."""
         if not (self._reads_latest and self._gateway.statements.adopt(known, self.statements, self._user)):
             return False
-        self.bound_statements = [known]
+        self.states = [known]
         self._is_planned = True
         return True
 
     async def plan(self, now_us: int, catalog: PrivateCatalog | None) -> None:
         """Plans the statements for a transaction, which has a private `catalog` if it has changed the schema."""
-        self.bound_statements = await self._gateway.statements.plan(
+        bound_statements = await self._gateway.statements.plan(
             self.statements, now_us, self._user, self._deadline, 0, catalog, self._reads_latest
         )
+        self.states = [RunState(bound) for bound in bound_statements]
         self._is_planned = True
 
     def for_attempt(self) -> StatementRun:
         """Returns a run with the same plans, for the steps of one attempt. These may go on after the next has begun."""
         steps = StatementRun(self._gateway, self.statements, self._user, self._deadline, self._reads_latest)
-        steps.bound_statements = self.bound_statements
+        steps.states = self.states
         steps._is_planned = True
         return steps
 
@@ -166,25 +168,25 @@ class StatementRun:
         gateway = self._gateway
         self.now_us = gateway.host.clock_ms() * 1000
         if not self._is_planned:
-            self.bound_statements = await snapshot.plan(self.statements, self.now_us)
+            self.states = [RunState(bound) for bound in await snapshot.plan(self.statements, self.now_us)]
             self._is_planned = True
-        if not snapshot.suffices_for(self.bound_statements):
+        if not snapshot.suffices_for(self.states):
             return await write()
-        first = self.bound_statements[0]
+        first = self.states[0]
         if not snapshot.catalog_ts and explain.adapt_to_isolation(self.statements[0], first):
             raise Restart(Reason.TOO_LARGE)
-        if len(self.statements) == 1 and snapshot.as_of is None and gateway.table_cache.replaces_pushdown(first):
-            await self._plan_for_cached_table(first)
-        access = snapshot.begin(self.bound_statements)
-        if first.outcome.failure is not None:  # the short path has made this run
-            raise first.outcome.take_failure()
+        if len(self.statements) == 1 and snapshot.as_of is None and gateway.table_cache.replaces_pushdown(first.bound):
+            await self._plan_for_cached_table(first.bound)
+        access = snapshot.begin(self.states)
+        if first.failure is not None:  # the short path has made this run
+            raise first.take_failure()
         executor = Executor(gateway, access, self._user, self._deadline, snapshot.catalog_ts)
         try:
-            results = await executor.run(self.bound_statements)
+            results = await executor.run(self.states)
         except StoreError as error:
-            snapshot.verify(self.bound_statements, error)
+            snapshot.verify(self.states, error)
             raise
-        snapshot.verify(self.bound_statements, None)
+        snapshot.verify(self.states, None)
         return results
 
     async def _plan_for_cached_table(self, pushed: BoundStatement) -> None:
@@ -192,8 +194,7 @@ class StatementRun:
         planner = self._gateway.statements
         (bound,) = await planner.plan(in_pages(self.statements), self.now_us, self._user, self._deadline)
         if bound.entry_ids[:1] == pushed.entry_ids[:1]:  # its table is still the same
-            bound.fragments = pushed.fragments  # in case the copy is lost
-            self.bound_statements = [bound]
+            self.states = [RunState(replace(bound, fragments=pushed.fragments))]  # they serve if the copy is lost
 
     # -- within a transaction
 
@@ -211,7 +212,7 @@ class StatementRun:
         access.note_context(first.context)
         if first.fires_triggers:
             return self._run_triggers(access, first)
-        self._given = self.statements, self.bound_statements
+        self._given = self.statements, self.states
         searcher = Searcher(self._gateway, access, self._user, self._deadline)
         searcher.executor.running = first
         searcher.executor.may_replay = replay is not None and len(self.statements) == 1
@@ -227,14 +228,14 @@ class StatementRun:
         search = self._search
         if search is None:
             if on_planned is not None:
-                on_planned(self.bound_statements)
+                on_planned(self.states)
             executor.recorded = None
             self._outdated_snapshots = 0
             self._search = search = self._choose_search(access)
-        if (outcome := self.bound_statements[0].outcome).failure is not None:  # the short path has made this run
-            raise outcome.take_failure()
+        if self.states[0].failure is not None:  # the short path has made this run
+            raise self.states[0].take_failure()
         earlier_effects = access.effects
-        results = await searcher.run(search, self.bound_statements)
+        results = await searcher.run(search, self.states)
         if replay is None or executor.recorded is None:
             return results
         first = self.statements[0]
@@ -251,21 +252,22 @@ class StatementRun:
     def _choose_search(self, access: LockingAccess) -> Search:
         """Returns how the planned statements find their rows. Raises Restart if they need other plans for that."""
         first = self.statements[0]
-        bound_statements = self.bound_statements
-        if bound_statements[0].is_explained and explain.adapt_to_isolation(first, bound_statements[0]):
+        states = self.states
+        if states[0].bound.is_explained and explain.adapt_to_isolation(first, states[0]):
             raise Restart(Reason.TOO_LARGE)
         expects_own_rows = partial(needs_only_own_rows, self._gateway, access)
-        search = isolation.choose_search(first.isolation, bound_statements, self._abandoned, expects_own_rows)
+        search = isolation.choose_search(first.isolation, states, self._abandoned, expects_own_rows)
         if search is not Search.IN_SNAPSHOT:
             return search
         # Only a gathered plan can search a snapshot, and the restart in pages makes one.
-        if not first.in_pages and any(map(_lacks_gathered_plan, bound_statements)):
+        if not first.in_pages and any(map(_lacks_gathered_plan, states)):
             raise Restart(Reason.TOO_LARGE)
-        for bound in bound_statements:
-            if (gathered := bound.gathered) is not None:
-                bound.fragments = {}  # they would lock what they search
+        for state in states:
+            if (gathered := state.bound.gathered) is not None:
                 # The seed is fixed here, so that a run in a new snapshot gets the same random values.
-                gathered.random_seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
+                seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
+                # The fragments would lock what they search.
+                state.bound = replace(state.bound, fragments={}, gathered=replace(gathered, random_seed=seed))
         return search
 
     async def _run_triggers(self, access: LockingAccess, running: Statement) -> Results:
@@ -373,8 +375,8 @@ class StatementRun:
         if not isinstance(failure, TooLarge):
             return True
         has_search = self._is_planned and any(
-            bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments
-            for bound in self.bound_statements
+            state.bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and state.bound.fragments
+            for state in self.states
         )
         is_too_large = failure.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
         return is_too_large and has_search and not all(statement.in_pages for statement in self.statements)
@@ -385,8 +387,8 @@ class StatementRun:
 
     def _forget_runs(self) -> None:
         """Forgets all that earlier runs have found out."""
-        self.statements, self.bound_statements = self._given
-        self._is_planned = bool(self.bound_statements)
+        self.statements, self.states = self._given
+        self._is_planned = bool(self.states)
         self._search = None
         self._abandoned = []
         self._outdated_snapshots = 0
@@ -402,55 +404,58 @@ class Searcher:
         self._user = user
         self._deadline = deadline
 
-    def run(self, search: Search, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
-        first = bound_statements[0]
+    def run(self, search: Search, states: list[RunState]) -> Awaitable[Results]:
+        first = states[0]
         match search:
             case Search.WITHOUT_LOCKS:
-                return self._without_locks(bound_statements)
+                return self._without_locks(states)
             case Search.BY_KEY:
-                return self._by_key(bound_statements)
+                return self._by_key(states)
             case Search.IN_SNAPSHOT:
                 # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
-                if first.outcome.drawn and first.gathered is not None and len(bound_statements) == 1:
-                    first.gathered.unused = first.outcome.drawn
-                has_several_queries = _runs_code(first) or len(bound_statements) > 1 or first.constraints is not None
-                return self.in_snapshot(partial(self.executor.run, bound_statements), has_several_queries)
+                if first.drawn and first.bound.gathered is not None and len(states) == 1:
+                    first.amend(unused=first.drawn)
+                has_several_queries = _runs_code(first.bound) or len(states) > 1 or first.bound.constraints is not None
+                return self.in_snapshot(partial(self.executor.run, states), has_several_queries)
             case _:
-                return self._under_locks(bound_statements)
+                return self._under_locks(states)
 
-    async def _without_locks(self, queries: list[BoundStatement]) -> Results:
+    async def _without_locks(self, queries: list[RunState]) -> Results:
         """Runs plain queries in a transaction below SERIALIZABLE."""
         locking = self.access
         # Its own rows are the same in every snapshot, and need no new lock.
-        if all(bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in queries):
+        bound_queries = [query.bound for query in queries]
+        if all(
+            bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in bound_queries
+        ):
             return await self.executor.run_direct(queries)
-        access = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).for_queries(queries)
+        access = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).for_queries(bound_queries)
         try:
             return await Executor(self._gateway, access, self._user, self._deadline).run(queries)
         finally:
             locking.snapshot = None
 
-    async def _by_key(self, bound_statements: list[BoundStatement]) -> Results:
-        work = partial(self._under_locks, bound_statements)
+    async def _by_key(self, states: list[RunState]) -> Results:
+        work = partial(self._under_locks, states)
         self.executor.searches_by_key = True
         try:
-            return await isolation.search_by_key(self.access, bound_statements[0], work, self._deadline)
+            return await isolation.search_by_key(self.access, states[0], work, self._deadline)
         finally:
             self.executor.searches_by_key = False
 
-    def _under_locks(self, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
+    def _under_locks(self, states: list[RunState]) -> Awaitable[Results]:
         """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
-        if are_direct(bound_statements):  # a single step that fails undoes itself
-            return self.executor.run_direct(bound_statements)
-        return self._in_steps(bound_statements)
+        if are_direct(states):  # a single step that fails undoes itself
+            return self.executor.run_direct(states)
+        return self._in_steps(states)
 
-    async def _in_steps(self, bound_statements: list[BoundStatement]) -> Results:
+    async def _in_steps(self, states: list[RunState]) -> Results:
         access = self.access
-        for bound in bound_statements if access.repeatable_ts else ():
-            if bound.gathered is not None:
-                bound.gathered = isolation.without_index_only_reads(bound.gathered)
+        for state in states if access.repeatable_ts else ():
+            if (gathered := state.bound.gathered) is not None:
+                state.amend(plan=isolation.without_index_only_reads(gathered.plan))
         with access.atomic():
-            return await access.with_verified_errors(self.executor.run(bound_statements), self._deadline)
+            return await access.with_verified_errors(self.executor.run(states), self._deadline)
 
     async def in_snapshot(self, work: Callable[[], Awaitable[T]], has_several_queries: bool) -> T:
         """Runs `work` so that it finds its rows in a snapshot, and locks only those that it changes or chooses."""
@@ -463,8 +468,8 @@ def _runs_code(bound: BoundStatement) -> bool:
     return bound.gathered is not None and bound.gathered.plan.runs_code
 
 
-def _lacks_gathered_plan(bound: BoundStatement) -> bool:
-    return bound.gathered is None and isolation.has_pushed_search(bound)
+def _lacks_gathered_plan(state: RunState) -> bool:
+    return state.bound.gathered is None and isolation.has_pushed_search(state.bound)
 
 
 class Executor:
@@ -487,72 +492,70 @@ class Executor:
         self._catalog_ts = catalog_ts
         self._searches: TxnSnapshotAccess | None = None  # while it searches IN_SNAPSHOT
 
-    def run(self, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
+    def run(self, states: list[RunState]) -> Awaitable[Results]:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
-        return self.run_direct(bound_statements) if are_direct(bound_statements) else self._in_turn(bound_statements)
+        return self.run_direct(states) if are_direct(states) else self._in_turn(states)
 
-    async def _in_turn(self, bound_statements: list[BoundStatement]) -> Results:
+    async def _in_turn(self, states: list[RunState]) -> Results:
         self._access.expect_several_rounds()
         # If the batch runs again, its later statements must not reuse the values that they have drawn before, because
         # an earlier statement may call setval.
-        for later in bound_statements[1:]:
-            if later.gathered is not None:
-                later.gathered.drawn = []
+        for later in states[1:]:
+            if later.bound.gathered is not None and later.bound.gathered.drawn:
+                later.amend(drawn=[])
         results: list[Result | msgspec.Raw] = []
         size = 0
         # Neighbouring direct statements share a round. Every other statement runs alone.
-        for is_direct, batch in groupby(bound_statements, lambda bound: bound.is_direct):
-            for group in [list(batch)] if is_direct else [[bound] for bound in batch]:
+        for is_direct, batch in groupby(states, lambda state: state.bound.is_direct):
+            for group in [list(batch)] if is_direct else [[state] for state in batch]:
                 number = len(results)
                 try:
                     group_results = await (self.run_direct(group) if is_direct else self._indirect(number, group[0]))
                 except StoreError as error:
                     error.info.statement = error.info.statement if len(group) > 1 else number
-                    add_sequence_effects(error, bound_statements)
+                    add_sequence_effects(error, states)
                     raise
                 results += _split(group_results) if isinstance(group_results, msgspec.Raw) else group_results
                 size += (
-                    sum(len(msgspec.msgpack.encode(result)) for result in results[number:])
-                    if len(bound_statements) > 1
-                    else 0
+                    sum(len(msgspec.msgpack.encode(result)) for result in results[number:]) if len(states) > 1 else 0
                 )
                 if size > MAX_BYTES:
                     raise results_too_large()
         return results
 
-    async def run_direct(self, bound_statements: list[BoundStatement]) -> Results:
+    async def run_direct(self, states: list[RunState]) -> Results:
         """Runs direct statements in one round, and merges their rows. It tells the table cache of a single SELECT."""
-        rows = await self._access.run(parts_of(bound_statements), self._deadline)
-        if len(bound_statements) == 1 and self._access.can_restart:
-            self._gateway.table_cache.record_pushdown(bound_statements[0], rows, self._user)
-        results = merge_on_loop(bound_statements, rows)
-        return results or await self._gateway.statements.merge_in_worker(
-            bound_statements, rows, self._user, self._deadline
-        )
+        rows = await self._access.run(parts_of(states), self._deadline)
+        if len(states) == 1 and self._access.can_restart:
+            self._gateway.table_cache.record_pushdown(states[0].bound, rows, self._user)
+        results = merge_on_loop(states, rows)
+        return results or await self._gateway.statements.merge_in_worker(states, rows, self._user, self._deadline)
 
-    async def _rows_to_explain(self, bound_statements: list[BoundStatement]) -> Rows:
+    async def _rows_to_explain(self, states: list[RunState]) -> Rows:
         """Runs the fragments of one EXPLAIN. The table cache counts that like the statement itself."""
-        rows = await self._access.run(parts_of(bound_statements), self._deadline)
+        rows = await self._access.run(parts_of(states), self._deadline)
         if self._access.can_restart:
-            self._gateway.table_cache.record_pushdown(bound_statements[0], rows, self._user)
+            self._gateway.table_cache.record_pushdown(states[0].bound, rows, self._user)
         return rows
 
-    async def _indirect(self, number: int, bound: BoundStatement) -> Results:
+    async def _indirect(self, number: int, state: RunState) -> Results:
         """Runs a statement that is not direct: a description, SET CONSTRAINTS, a gathered statement or EXPLAIN.
 
         `number` is its place in the request.
         """
+        bound = state.bound
         if bound.description is not None:
             return [Result(list(bound.columns), description=bound.description)]
         reads = self.new_reads()
-        reads.rely_on_plan(bound)
+        reads.rely_on_plan(state)
         if bound.is_carried_out:
-            return [await explain.carried_out(reads, bound, partial(self._evaluate, reads, number))]
+            return [await explain.carried_out(reads, state, partial(self._evaluate, reads, number))]
         reads.log = ReadLog() if bound.is_explained else None
-        return await self._evaluate(reads, number, bound)
+        return await self._evaluate(reads, number, state)
 
-    async def _evaluate(self, reads: ShardReads, number: int, bound: BoundStatement) -> Results:
+    async def _evaluate(self, reads: ShardReads, number: int, state: RunState) -> Results:
         """Does the work of `_indirect` through `reads`."""
+        bound = state.bound
         gathered = bound.gathered
         if bound.constraints is not None and (writer := self._access.writer) is not None:
             due = writer.set_constraints(*bound.constraints)
@@ -561,33 +564,33 @@ class Executor:
             return [fired]
         if gathered is not None and bound.fragments and gathered.plan.aggregation is not Aggregation.NONE:
             with suppress(SnapshotTooOld):  # an index may be younger than the snapshot
-                if (results := await aggregate_behind_index(self._gateway, reads, number, bound)) is not None:
+                if (results := await aggregate_behind_index(self._gateway, reads, number, state)) is not None:
                     return results
         if gathered is not None:
             # If its index is of no use, the statement's fragments run below, as those of a direct one.
             with suppress(IndexUnusable):
-                result = await self._gathered(reads, number, bound, gathered)
+                result = await self._gathered(reads, number, state, gathered)
                 reads.record(bound.caller.is_further_part)
-                bound.outcome.rows_read = reads.row_count
-                return [await explain.gathered(self._gateway, reads, bound, result) if bound.is_explained else result]
-            bound.outcome.evaluator = EvaluatedBy.SHARDS
+                state.rows_read = reads.row_count
+                return [await explain.gathered(self._gateway, reads, state, result) if bound.is_explained else result]
+            state.evaluator = EvaluatedBy.SHARDS
             self._gateway.statistics.record_access(bound.fragments.items())
             for fragment in list(bound.fragments.values())[:1]:
                 self._gateway.statistics.tables.record_fragment(fragment, 0)
-        bound.outcome.rows_by_table = None  # the shards run it, so all rows are of its only table
-        bound.outcome.matches_by_table = None
+        state.rows_by_table = None  # the shards run it, so all rows are of its only table
+        state.matches_by_table = None
         if bound.is_explained:
-            return [await explain.direct(self._gateway, reads, bound, self._rows_to_explain)]
-        return await self.run_direct([bound]) if bound.fragments else [Result()]
+            return [await explain.direct(self._gateway, reads, state, self._rows_to_explain)]
+        return await self.run_direct([state]) if bound.fragments else [Result()]
 
     async def _gathered(
-        self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
+        self, reads: ShardReads, number: int, state: RunState, gathered: GatherStatement
     ) -> Result | msgspec.Raw:
         """Runs a gathered statement in the way of its kind. Its Result is encoded if a worker has made it."""
-        bound.outcome.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
-        execution = Execution(self._gateway, reads, number, bound, gathered, self._catalog_ts)
+        state.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
+        execution = Execution(self._gateway, reads, number, state, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
-            evaluate = _MAINTENANCE.get(bound.kind) or partial(_evaluate_gathered, self.may_use_postgres)
+            evaluate = _MAINTENANCE.get(state.bound.kind) or partial(_evaluate_gathered, self.may_use_postgres)
             return await execution.complete(evaluate)
         code = CodeRunner(execution, [], self.replay_failures, self.searches_by_key)
         result = await code.run()
@@ -619,6 +622,7 @@ async def _evaluate_gathered(may_use_postgres: bool, execution: Execution) -> Ga
     not fit in memory, but the shards can run it, it raises IndexUnusable.
     """
     gateway = execution.gateway
+    state = execution.state
     bound = execution.bound
     reads = execution.reads
     cache = gateway.table_cache
@@ -628,14 +632,14 @@ async def _evaluate_gathered(may_use_postgres: bool, execution: Execution) -> Ga
         return outcome
     is_large = False
     try:
-        run = await run_inline_plan(gateway, reads, execution.context, bound, await add_unions(execution))
+        run = await run_inline_plan(execution, await add_unions(execution))
         if run is not None:
-            bound.outcome.evaluator = EvaluatedBy.GATEWAY
+            state.evaluator = EvaluatedBy.GATEWAY
             returned = ShardRows([] if bound.is_explained else run.result, run.row_count)
             execution.inline_result = as_result(bound, returned)
             execution.checks += run.checks
             is_large = reads.row_count >= gateway.host.constants.table_cache_rows
-            return GatherResult(row_count=run.row_count, effects=bound.outcome.effects)
+            return GatherResult(row_count=run.row_count, effects=state.effects)
         if not may_use_postgres:
             raise Restart(Reason.NOT_SHORT)
         gathering = Gathering(execution)

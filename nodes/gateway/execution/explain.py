@@ -32,6 +32,7 @@ from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.inline import InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.plans.kinds import EXPLAIN_COLUMNS, ExplainFormat, PlanKind
 from nodes.sql.row_counts import counted_rows, counting_fragment, search_of_write
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import TableDef
 from nodes.sql.values import types
 from txstore.errors import BadRequest, SnapshotTooOld
@@ -58,20 +59,21 @@ class _Explanation:
     postgres_plan: dict[str, Any] = field(default_factory=dict)
 
 
-def adapt_to_isolation(statement: Statement, bound: BoundStatement) -> bool:
+def adapt_to_isolation(statement: Statement, state: RunState) -> bool:
     """Lets an explained statement take the way that its isolation level gives the statement itself. Returns whether it
     must be planned again for that, `in_pages`.
 
     EXPLAIN counts as a plain read. But below SERIALIZABLE, a statement that locks rows first searches a snapshot
     (isolation.py), which neither a pushdown nor the inline plan of a SELECT can do.
     """
+    bound = state.bound
     if not bound.is_dry_run or statement.isolation is Isolation.SERIALIZABLE:
         return False
     if (gathered := bound.gathered) is not None:
         locks_rows = any(scan.has_row_mark for scan in gathered.plan.scans)
         if locks_rows and isinstance(gathered.plan.inline_plan, InlineSelect):
-            gathered.plan = msgspec.structs.replace(gathered.plan, inline_plan=None)
-    return not statement.in_pages and not _is_plain_read(bound) and isolation.locks_pushed_range(bound)
+            state.amend(plan=msgspec.structs.replace(gathered.plan, inline_plan=None))
+    return not statement.in_pages and not _is_plain_read(bound) and isolation.locks_pushed_range(state)
 
 
 def _is_plain_read(bound: BoundStatement) -> bool:
@@ -79,24 +81,23 @@ def _is_plain_read(bound: BoundStatement) -> bool:
     return all(fragment.snapshot_sql and fragment.rows is None for fragment in bound.fragments.values())
 
 
-async def gathered(
-    gateway: Services, reads: ShardReads, bound: BoundStatement, evaluated: Result | msgspec.Raw
-) -> Result:
+async def gathered(gateway: Services, reads: ShardReads, state: RunState, evaluated: Result | msgspec.Raw) -> Result:
     """Explains a gathered statement: first its reads, and then who has evaluated it.
 
     If that was PostgreSQL, `evaluated` is the encoded Result of its own EXPLAIN.
     """
+    bound = state.bound
     assert bound.gathered is not None, "the statement is gathered"
     logged = await _counted_reads(gateway, reads)
     used = [read for read in logged or () if not read.is_abandoned]
     lines = [line for read in used for line in _read_lines(read)][:MAX_LINES]
     time_ms = sum([read.time_us for read in logged or ()]) / 1000
-    explanation = _Explanation(bound.outcome.evaluator, lines, logged, bound.outcome.row_count, time_ms)
+    explanation = _Explanation(state.evaluator, lines, logged, state.row_count, time_ms)
     # These plans find their rows by writing them, so PostgreSQL has stood in for them.
     if isinstance(bound.gathered.plan.inline_plan, InlineInsert | InlineUpdate):
         explanation.evaluator = EvaluatedBy.GATEWAY
     if explanation.evaluator == EvaluatedBy.GATEWAY:
-        explanation.rows = bound.outcome.row_count if bound.outcome.evaluator == EvaluatedBy.GATEWAY else 0
+        explanation.rows = state.row_count if state.evaluator == EvaluatedBy.GATEWAY else 0
         lines.append(f"The gateway evaluates the {bound.kind.upper()} by its inline plan")
         return _result(bound, explanation)
     lines.append(f"PostgreSQL evaluates {reads.source}")
@@ -113,10 +114,11 @@ async def gathered(
 
 
 async def direct(
-    gateway: Services, reads: ShardReads, bound: BoundStatement, run: Callable[[list[BoundStatement]], Awaitable[Rows]]
+    gateway: Services, reads: ShardReads, state: RunState, run: Callable[[list[RunState]], Awaitable[Rows]]
 ) -> Result:
     """Explains a statement that the shards run themselves. If it is a plain read, `run` runs it for the counts."""
     assert reads.log is not None, "the statement is explained"
+    bound = state.bound
     explanation = _Explanation(EvaluatedBy.SHARDS, [f"The shards run the {bound.kind.upper()}"], None)
     lines = explanation.lines
     read = None
@@ -125,14 +127,14 @@ async def direct(
         lines[0] += f" on {read.table}, {read.access_path}"
     begun_us = reads.statements.clock_us()
     if _is_plain_read(bound):
-        rows = await run([bound])
+        rows = await run([state])
         if read is not None:
             for shard, fragment in sorted(bound.fragments.items()):
                 answer = decoded(rows[f"s{shard}"])[0]
                 read.add(f"s{shard}", fragment, answer.row_count, answer)
         if bound.explain_format != ExplainFormat.TEXT:  # this counts the rows
-            await reads.statements.merge([bound], rows, reads.user, reads.deadline)
-            explanation.rows = bound.outcome.row_count
+            await reads.statements.merge([state], rows, reads.user, reads.deadline)
+            explanation.rows = state.row_count
     elif table is not None and read is not None and bound.kind != PlanKind.SELECT:
         with suppress(BadRequest):  # as in `_counted_reads`
             await _search_for_write(gateway, reads, bound, table, read)
@@ -153,23 +155,25 @@ async def direct(
     return _result(bound, explanation)
 
 
-async def carried_out(
-    reads: ShardReads, bound: BoundStatement, run: Callable[[BoundStatement], Awaitable[Results]]
-) -> Result:
+async def carried_out(reads: ShardReads, state: RunState, run: Callable[[RunState], Awaitable[Results]]) -> Result:
     """Lets `run` carry out the statement through `reads`, as if it had no EXPLAIN, and then explains that run.
 
     No second run may follow its writes. So PostgreSQL's own plan is missing, and the shards only estimate the rows that
     they have looked at.
     """
     reads.log = ReadLog()
-    plain = msgspec.structs.replace(bound, is_explained=False, from_json=False)
+    bound = state.bound
     if bound.gathered is not None:
-        bound.gathered.may_spool = True  # nobody gets the result, so it may have any size
+        state.amend(may_spool=True)  # nobody gets the result, so it may have any size
+    state.bound = msgspec.structs.replace(state.bound, is_explained=False, from_json=False)
     begun_us = reads.statements.clock_us()
-    (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(await run(plain)), type=list[Result])
+    try:
+        (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(await run(state)), type=list[Result])
+    finally:
+        state.bound = msgspec.structs.replace(state.bound, is_explained=True, from_json=bound.from_json)
     time_ms = (reads.statements.clock_us() - begun_us) / 1000
-    row_count = bound.outcome.row_count
-    explanation = _Explanation(bound.outcome.evaluator, [], None, row_count, time_ms)
+    row_count = state.row_count
+    explanation = _Explanation(state.evaluator, [], None, row_count, time_ms)
     lines = explanation.lines
     command = bound.kind.upper()
     if bound.gathered is None or explanation.evaluator == EvaluatedBy.SHARDS:

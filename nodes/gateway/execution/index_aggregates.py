@@ -16,35 +16,36 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import IndexLookup, PlanRead
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.pushdown import Aggregation
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import TableDef
 from txstore.protocol.requests import Results
 from txstore.protocol.workload import EvaluatedBy
 
 
-async def aggregate_behind_index(
-    gateway: Services, reads: ShardReads, number: int, bound: BoundStatement
-) -> Results | None:
+async def aggregate_behind_index(gateway: Services, reads: ShardReads, number: int, state: RunState) -> Results | None:
     """Runs or explains a statement with `GatherPlan.aggregation`, whose place in its request is `number`.
 
     Returns None if no index helps. Raises SnapshotTooOld if the index is younger than the snapshot.
     """
+    bound = state.bound
     assert bound.gathered is not None, "its gathered plan describes the search"
-    direct = await _behind_index(reads, ReadContext(number, gateway.host.shards), bound, bound.gathered)
-    if direct is None:
+    narrowed = await _behind_index(reads, ReadContext(number, gateway.host.shards), bound, bound.gathered)
+    if narrowed is None:
         return None
-    bound.outcome.evaluator = direct.outcome.evaluator = EvaluatedBy.SHARDS
+    state.evaluator = EvaluatedBy.SHARDS
+    direct = replace(state, bound=narrowed)
     if bound.is_explained:
         return [await explain.direct(gateway, reads, direct, partial(_run, reads))]
     results = await gateway.statements.merge([direct], await _run(reads, [direct]), reads.user, reads.deadline)
     reads.record(bound.caller.is_further_part)
-    bound.outcome.row_count = direct.outcome.row_count
-    bound.outcome.rows_read = reads.row_count + direct.outcome.rows_read
-    bound.outcome.matches_by_table = direct.outcome.matches_by_table
+    state.row_count = direct.row_count
+    state.rows_read = reads.row_count + direct.rows_read
+    state.matches_by_table = direct.matches_by_table
     return results
 
 
-async def _run(reads: ShardReads, bound_statements: list[BoundStatement]) -> Rows:
-    return {**await reads.run(parts_of(bound_statements))}
+async def _run(reads: ShardReads, states: list[RunState]) -> Rows:
+    return {**await reads.run(parts_of(states))}
 
 
 async def _behind_index(
@@ -76,7 +77,5 @@ async def _behind_index(
 
 
 def _with_fragments(bound: BoundStatement, searched: TableDef, fragments: Fragments) -> BoundStatement:
-    direct = replace(bound, gathered=None, searched_table=searched, outcome=replace(bound.outcome))
-    direct.merge = replace(bound.merge, is_partial=bool(bound.merge.sql))
-    direct.fragments = fragments  # the constructor would take a single one for the whole statement
-    return direct
+    merge = replace(bound.merge, is_partial=bool(bound.merge.sql))
+    return replace(bound, fragments=fragments, merge=merge, gathered=None, searched_table=searched)

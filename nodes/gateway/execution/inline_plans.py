@@ -15,8 +15,8 @@ import msgspec
 
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
-from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import try_inline
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather.read_context import ReadContext
@@ -25,6 +25,7 @@ from nodes.sql.inline.searches import SelectRun, search_operators
 from nodes.sql.inline.writes import ChangeRun, InsertRun, UpdateRun
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.inline import InlineChange, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.schema import SequenceState
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
@@ -42,14 +43,14 @@ UNIQUE_VIOLATION = "23505"
 VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
 
 
-async def run_inline_plan(
-    gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
-) -> PlanRun | None:
+async def run_inline_plan(execution: Execution, gathered: GatherStatement) -> PlanRun | None:
     """Runs the statement by its inline plan, and returns the finished run. Returns None if it has none, or if that
     falls back. The caller runs or defers the run's `checks`.
     """
+    reads = execution.reads
+    context = execution.context
     plan = None if gathered.page is not None else gathered.plan.inline_plan
-    if bound.is_explained and not isinstance(plan, InlineSelect):  # it must not write, so it only searches
+    if execution.bound.is_explained and not isinstance(plan, InlineSelect):  # it must not write, so it only searches
         plan = plan.search if isinstance(plan, InlineChange) else None
     # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). An inline
     # SELECT cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may
@@ -59,7 +60,7 @@ async def run_inline_plan(
     if isinstance(plan, InlineSelect) and not in_snapshot:
         run = await _search(reads, plan, SelectRun(plan, gathered, context))
     elif isinstance(plan, InlineInsert) and (writer := reads.access.writer) is not None:
-        run = await _insert(gateway, reads, writer, context, bound, gathered, plan)
+        run = await _insert(execution, writer, plan)
     elif isinstance(plan, InlineUpdate) and not in_snapshot:
         update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, context))
         run = None if update is None else await _try_run(reads, update)
@@ -83,22 +84,23 @@ async def _search(reads: ShardReads, search: InlineSelect, run: PlanRun) -> Plan
     return finished
 
 
-async def _insert(
-    gateway: Services,
-    reads: ShardReads,
-    access: LockingAccess,
-    context: ReadContext,
-    bound: BoundStatement,
-    gathered: GatherStatement,
-    plan: InlineInsert,
-) -> PlanRun | None:
+async def _insert(execution: Execution, access: LockingAccess, plan: InlineInsert) -> PlanRun | None:
     """Draws the values of the sequences, and runs an inline INSERT. Returns None after a fallback.
 
     With ON CONFLICT DO NOTHING, the first run assumes that all rows are new. Only if it meets a duplicate does a second
     run look for the conflicts first, which takes one more step.
     """
-    await draw(gateway.sequences.source_for(access), context, gathered, reads.deadline, gathered.lock_timeout_ms)
-    bound.outcome.effects = drawn_values(gathered)
+    gateway = execution.gateway
+    reads = execution.reads
+    context = execution.context
+    gathered = execution.gathered
+    if gathered.plan.sequences:
+        source = gateway.sequences.source_for(access)
+        drawn = await draw(source, context, gathered, reads.deadline, gathered.lock_timeout_ms)
+        execution.state.amend(drawn=drawn)
+        execution.amend(drawn=drawn)
+        gathered = execution.gathered
+    execution.state.effects = drawn_values(gathered)
     for skips_conflicts in (False, True):
         run = InsertRun(plan, gathered, context, gateway.statements.seed())
         run.skips_conflicts = skips_conflicts
@@ -120,7 +122,7 @@ async def _insert(
         else:
             access.buffered = access.buffered + run.buffered
             return run
-    bound.outcome.effects = []
+    execution.state.effects = []
     return None
 
 
@@ -169,13 +171,11 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
 
 async def draw(
     source: SequenceSource, context: ReadContext, gathered: GatherStatement, deadline: int, lock_timeout_ms: int
-) -> None:
-    """Takes the values that an INSERT needs from its sequences, unless an earlier run has `drawn` them."""
-    if gathered.plan.sequences:
-        limited = msgspec.structs.replace(gathered, lock_timeout_ms=lock_timeout_ms)
-        ranges = SequenceRanges(source, limited, deadline, False)
-        await ranges.begin(None, context)
-        gathered.drawn = ranges.starts
+) -> list[SequenceState]:
+    """Takes the values that an INSERT needs from its sequences, unless an earlier run has, and returns its `drawn`."""
+    ranges = SequenceRanges(source, msgspec.structs.replace(gathered, lock_timeout_ms=lock_timeout_ms), deadline, False)
+    await ranges.begin(None, context)
+    return ranges.starts
 
 
 def drawn_values(gathered: GatherStatement) -> list[Effect]:

@@ -26,10 +26,12 @@ from nodes.gateway.execution.statements import keys_written_by
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.plans.inline import InlineInsert, InlineUpdate
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.plans.pushdown import Aggregation
+from nodes.sql.run_state import RunState
 from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation, Results
 
@@ -51,7 +53,7 @@ class Search(Enum):
 
 def choose_search(
     level: Isolation,
-    bound_statements: list[BoundStatement],
+    states: list[RunState],
     abandoned: list[Search],
     needs_only_own_rows: Callable[[BoundStatement], bool],
 ) -> Search:
@@ -59,16 +61,16 @@ def choose_search(
 
     `needs_only_own_rows` tells whether a statement with code is expected to use only the rows whose keys it names.
     """
-    first = bound_statements[0]
+    first = states[0].bound
     is_paged = first.gathered is not None and first.gathered.page is not None
     # The pages of a result are separate calls, which fit together only under locks.
     if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
         return Search.UNDER_LOCKS
-    if all(map(is_plain_query, bound_statements)):
+    if all([is_plain_query(state.bound) for state in states]):  # noqa: C419
         return Search.WITHOUT_LOCKS
-    if len(bound_statements) == 1 and _only_adds_rows(first):
+    if len(states) == 1 and _only_adds_rows(first):
         return Search.UNDER_LOCKS
-    if len(bound_statements) == 1 and not abandoned and (searches_by_key(first) or needs_only_own_rows(first)):
+    if len(states) == 1 and not abandoned and (searches_by_key(states[0]) or needs_only_own_rows(first)):
         return Search.BY_KEY
     return Search.IN_SNAPSHOT
 
@@ -92,10 +94,11 @@ def is_plain_query(bound: BoundStatement) -> bool:
     return bound.reads_only and bound.constraints is None and not uses_sequences
 
 
-def searches_by_key(bound: BoundStatement) -> bool:
+def searches_by_key(state: RunState) -> bool:
     """Returns whether the statement searches rows, but locks no range."""
+    bound = state.bound
     if bound.gathered is not None:
-        return isinstance(bound.gathered.plan.inline_plan, InlineUpdate) or bool(keys_written_by(bound))
+        return isinstance(bound.gathered.plan.inline_plan, InlineUpdate) or bool(keys_written_by(state))
     return has_pushed_search(bound) and all(map(_locks_only_rows, bound.fragments.values()))
 
 
@@ -115,33 +118,33 @@ def has_pushed_search(bound: BoundStatement) -> bool:
     return bound.kind != PlanKind.INSERT and first is not None and bool(first.tables)
 
 
-def locks_pushed_range(bound: BoundStatement) -> bool:
+def locks_pushed_range(state: RunState) -> bool:
     """Returns whether the statement's fragments would lock more than single rows."""
-    return has_pushed_search(bound) and not searches_by_key(bound)
+    return has_pushed_search(state.bound) and not searches_by_key(state)
 
 
-def named_keys(bound: BoundStatement) -> int:
+def named_keys(state: RunState) -> int:
     """Returns the number of keys that a search by key locks before it sees their rows."""
+    bound = state.bound
     if bound.gathered is not None:
-        return 1 if isinstance(bound.gathered.plan.inline_plan, InlineUpdate) else len(keys_written_by(bound))
+        return 1 if isinstance(bound.gathered.plan.inline_plan, InlineUpdate) else len(keys_written_by(state))
     return sum([not lock.is_intention for fragment in bound.fragments.values() for lock in fragment.locks])
 
 
-def without_index_only_reads(gathered: GatherStatement) -> GatherStatement:
-    """Returns the statement with a plan that neither counts nor skips index entries without reading their rows.
+def without_index_only_reads(plan: GatherPlan) -> GatherPlan:
+    """Returns a plan that neither counts nor skips index entries without reading their rows.
 
     REPEATABLE READ needs that UNDER_LOCKS, because only the row of an entry shows that it is newer than the snapshot.
     """
-    plan = gathered.plan
     if plan.aggregation is Aggregation.OF_KEYS:
         plan = replace(plan, aggregation=Aggregation.OF_ROWS)
     if plan.top_n is not None and plan.top_n.may_skip:
         plan = replace(plan, top_n=replace(plan.top_n, offset_parameter=-1, offset_start=-1))
-    return gathered if plan is gathered.plan else replace(gathered, plan=plan)
+    return plan
 
 
 async def search_by_key(
-    access: LockingAccess, bound: BoundStatement, work: Callable[[], Awaitable[Results]], deadline: int
+    access: LockingAccess, state: RunState, work: Callable[[], Awaitable[Results]], deadline: int
 ) -> Results:
     """Runs `work` for a statement that names the keys of its rows, and keeps only the locks of rows that it uses.
 
@@ -150,12 +153,12 @@ async def search_by_key(
     run searches a snapshot, and locks only that row. A statement with code decides that itself (code.py), because its
     triggers may rely on a row that it does not change.
     """
-    key_count = named_keys(bound)
+    key_count = named_keys(state)
     access.session.probes = True
     try:
         with access.atomic(_KEYS_SAVEPOINT) if key_count > 1 else nullcontext():
             results = await work()
-            if 0 < bound.outcome.row_count < key_count:
+            if 0 < state.row_count < key_count:
                 raise Restart(Reason.SEARCH_ABANDONED)
     except Conflict as error:
         if is_concurrent_update(error.info):  # the snapshot may lack that row, or have one that does not match
@@ -163,7 +166,7 @@ async def search_by_key(
         raise
     finally:
         access.session.probes = False
-    if key_count and not bound.outcome.row_count:
+    if key_count and not state.row_count:
         await access.release_statement(deadline)
     return results
 

@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
+from msgspec.structs import replace
+
 from nodes.core.limits import may_run_inline
 from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution.access import SnapshotAccess
@@ -36,6 +38,7 @@ from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.plans.inline import InlineSelect
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import prepare
+from nodes.sql.run_state import RunState
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
@@ -97,7 +100,7 @@ class KnownStatement:
         now_us: int,
         statement_us: int,
         application: str,
-    ) -> BoundStatement | None:
+    ) -> RunState | None:
         """Binds the plan to `params`, and to the literals of `text` if it is a template. Returns None if that fails.
 
         `now_us` and `statement_us` are the times at which the transaction and the statement began.
@@ -113,10 +116,9 @@ class KnownStatement:
             return None
         finally:
             LOOP_BUDGET.end()
-        bound.caller = Caller(self._context.database, self._context.role_id, application[:NAME_BYTES])
-        if self._needs_grants:
-            bound.have_shards_check_grants()
-        return bound
+        caller = Caller(self._context.database, self._context.role_id, application[:NAME_BYTES])
+        bound = replace(bound, as_text=True, caller=caller)
+        return RunState(bound.with_grant_checks() if self._needs_grants else bound)
 
 
 class KnownStatements:
@@ -141,7 +143,7 @@ class KnownStatements:
         now_us: int,
         statement_us: int,
         application: str,
-    ) -> tuple[KnownStatement, BoundStatement] | None:
+    ) -> tuple[KnownStatement, RunState] | None:
         """Returns the known statement for a text, and its plan bound to the text's values.
 
         Returns None if the text must take the general way.
@@ -155,8 +157,8 @@ class KnownStatements:
         known, text = self._look_up(scope, sql)
         if known is None:
             return None
-        bound = known.bind(gateway, text, params, now_us, statement_us, application)
-        return None if bound is None else (known, bound)
+        state = known.bind(gateway, text, params, now_us, statement_us, application)
+        return None if state is None else (known, state)
 
     def _look_up(self, scope: bytes, sql: str) -> tuple[KnownStatement | None, SplitText | None]:
         """Returns the known statement or None.
@@ -254,9 +256,9 @@ class ReadRun:
     "".
     """
 
-    def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement, txn: str) -> None:
+    def __init__(self, gateway: Services, user: int, known: KnownStatement, state: RunState, txn: str) -> None:
         self.known = known
-        self.bound = bound
+        self.state = state
         self._gateway = gateway
         self._user = user
         self._txn = txn
@@ -267,8 +269,7 @@ class ReadRun:
         access.mode = ReadMode.LATEST
         executor = Executor(self._gateway, access, self._user, deadline)
         executor.may_use_postgres = False
-        self.bound.as_text = True
-        return executor.run_direct([self.bound]) if self.bound.gathered is None else executor.run([self.bound])
+        return executor.run_direct([self.state]) if self.state.bound.gathered is None else executor.run([self.state])
 
     def rows_of(self, results: Results, loops: LoopFinder | None) -> list[list[Value]]:
         """Returns the rows as texts, and counts the run, also in its session's `loops`.
@@ -277,11 +278,11 @@ class ReadRun:
         """
         host = self._gateway.host
         result = results[0] if isinstance(results, list) else results  # a worker's results are encoded
-        if not isinstance(result, Result) or self.bound.outcome.rows_read >= host.constants.table_cache_rows:
+        if not isinstance(result, Result) or self.state.rows_read >= host.constants.table_cache_rows:
             raise Restart(Reason.NOT_SHORT)
         self.known.failures = 0
         seconds = (host.env.clock_us() - self.begun_us) / 1e6
-        self._gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops)
+        self._gateway.statistics.record_run([self.state], self._user, self._txn, seconds, is_failed=False, loops=loops)
         host.counts.add(Tally.READ)
         host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
         return result.rows
@@ -292,4 +293,4 @@ class ReadRun:
         may_pass = isinstance(failure, StoreError) and (
             failure.info.retryable or failure.info.sqlstate == QUERY_CANCELED
         )
-        self.bound.outcome.failure = Restart(Reason.NOT_SHORT) if may_pass else failure
+        self.state.failure = Restart(Reason.NOT_SHORT) if may_pass else failure

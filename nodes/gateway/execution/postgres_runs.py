@@ -82,8 +82,8 @@ class PostgresRuns:
         `fresh` fills in the parts of the seed that are still empty.
         """
         execution = self._execution
+        execution.fix_seed(fresh)
         gathered = execution.gathered
-        gathered.random_seed = gathered.random_seed.completed(fresh.hex())
         page = self._part.written_pages, gathered.page
         key = b""
         for purpose, part in zip(("numbers", "secrets"), gathered.random_seed.parts, strict=True):
@@ -94,8 +94,8 @@ class PostgresRuns:
 
     def keep_for_restart(self, clock_readings: list[int]) -> None:
         """Lets the statement read these times again if it restarts, as a write or with an advisory lock."""
-        gathered = self._execution.gathered
-        gathered.random_seed = msgspec.structs.replace(gathered.random_seed, clock_readings=tuple(clock_readings))
+        seed = self._execution.gathered.random_seed
+        self._execution.amend(random_seed=msgspec.structs.replace(seed, clock_readings=tuple(clock_readings)))
 
     def note_files(self, outcome: GatherResult, is_last: bool) -> None:
         """Notes whether a run has written pages of its result. If none has, there is no directory to delete."""
@@ -130,7 +130,7 @@ class PostgresRuns:
                 await self._sleep(max(sleeps))
         ranges = await execution.sequence_ranges()
         execution.ranges = None
-        execution.bound.outcome.effects = effects = self._part.effects + outcome.effects
+        execution.state.effects = effects = self._part.effects + outcome.effects
         if outcome.error is not None and execution.gathered.session and not execution.bound.is_explained:
             outcome.error.detail[EFFECTS] = execution.reads.access.earlier_effects() + effects
         if (stopped := stopped_statement(outcome.error)) is not None:

@@ -35,6 +35,7 @@ from nodes.sql.moving import Matches, RowSearch
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import EntryKind
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
 from txstore.protocol.effects import Effect, EffectKind
@@ -161,7 +162,7 @@ class Replayer:
         planned = await self._gateway.statements.plan(
             statements, self._now_us, self._txn.user, self._deadline, 0, self._access.catalog
         )
-        refuse_locks_on_system_tables(planned, self._txn.user)
+        refuse_locks_on_system_tables([RunState(bound) for bound in planned], self._txn.user)
         if any(bound.kind != PlanKind.DDL for bound in planned):
             raise NotSupported(f"this command in a function or a DO block ({batch[0].sql:.200}): send it by itself")
         await self._change(statements)

@@ -18,6 +18,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.failures.errors import StalePlan
 from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.privileges import ROLES_ENTRY
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import TableDef
 from txstore.errors import UNDEFINED_TABLE, BadRequest, SnapshotTooOld, StoreError
 from txstore.protocol.requests import PAGE_ROWS, PageRequest, Statement
@@ -115,13 +116,13 @@ class RequestSnapshot:
             message = f"{error} in the snapshot at {ts}, because it was created later; read at a later time"
             raise SnapshotTooOld(message, sqlstate=UNDEFINED_TABLE, statement=error.info.statement) from None
 
-    def suffices_for(self, bound_statements: list[BoundStatement]) -> bool:
+    def suffices_for(self, states: list[RunState]) -> bool:
         """Returns False if the request needs locks.
 
         Even one that only reads needs them if it has an idempotency key, or sets `read_only` to False. Raises a
         StoreError if the options of the request contradict its statements.
         """
-        reads_only = not self.has_conditions and all(bound.reads_only for bound in bound_statements)
+        reads_only = not self.has_conditions and all(state.bound.reads_only for state in states)
         if self.read_only and not reads_only:
             raise read_only_error()
         if reads_only and self.read_only is not False and not self.has_key:
@@ -133,20 +134,20 @@ class RequestSnapshot:
         self.access = None
         return False
 
-    def begin(self, bound_statements: list[BoundStatement]) -> SnapshotAccess:
+    def begin(self, states: list[RunState]) -> SnapshotAccess:
         """Returns the access for a run of these statements. Call `verify` afterwards."""
         gateway = self._gateway
         staleness = StalenessBound(self.max_staleness_ms, self.session_token) if self.max_staleness_ms else None
         self.access = access = SnapshotAccess(gateway.reads, self._user, self.as_of, staleness)
         if self._holds_locks:  # its waits may be part of a deadlock, so they need an id
             access.txn = gateway.attempts.new_txn_id(gateway.attempts.choose_coordinator(), self._user)
-        access.is_single_statement = len(bound_statements) == 1
+        access.is_single_statement = len(states) == 1
         if not (self.needs_ts or self.session_token or self.max_staleness_ms):
             access.mode = ReadMode.LATEST
         self._roles = gateway.catalog.table(ROLES_ENTRY) if self.catalog_ts else None
         return access
 
-    def verify(self, bound_statements: list[BoundStatement], error: StoreError | None) -> None:
+    def verify(self, states: list[RunState], error: StoreError | None) -> None:
         """Raises the reason for a restart if the plans of a run, which may have failed, did not fit its snapshot.
 
         A read with `max_staleness_ms` learns its timestamp only after it was planned. And all workers share the roles
@@ -155,6 +156,7 @@ class RequestSnapshot:
         """
         catalog = self._gateway.catalog
         if not self.is_cancelled:
+            bound_statements = [state.bound for state in states]
             if self.max_staleness_ms and self.ts and self._is_planned_after(bound_statements, self.ts):
                 raise SnapshotTooOld(f"the schema has changed since {self.ts}")
             has_newer_roles = self._roles is not None and self._user != 0 and catalog.table(ROLES_ENTRY) != self._roles

@@ -62,7 +62,7 @@ class ScanReader:
     def __init__(self, execution: Execution) -> None:
         self._execution = execution
         self._reads = execution.reads
-        self._candidates = CandidateFinder(execution.reads, execution.gathered, execution.catalog_ts)
+        self._candidates = CandidateFinder(execution)
         self._order: list[int] = []  # of the scans whose reads have begun
         self._uncut: Fetched | None = None  # all rows of the scan of a LIMIT, if `_cut` has kept only the first ones
 

@@ -41,8 +41,8 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, RereadRows, TakeTopN
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.moving import RowSearch
-from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.gathered import IndexedTable
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import CATALOG_TABLE, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.undo import CountQuery
@@ -200,7 +200,7 @@ class ShardReads:
         self.earlier: EarlierReads | None = None  # only for a statement of a transaction
         self.row_count = 0  # how many rows the shards have scanned or returned
         self.lookup_count = 0  # how many rows it has looked up by the entries of an index
-        self.rows_by_table: dict[int, int] = {}  # is shared with `RunOutcome.rows_by_table`
+        self.rows_by_table: dict[int, int] = {}  # is shared with `RunState.rows_by_table`
         self.matches_by_table: dict[int, int] = {}  # likewise
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
         self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
@@ -223,13 +223,14 @@ class ShardReads:
         self._entries += new
         self._unvalidated += new
 
-    def rely_on_plan(self, bound: BoundStatement) -> None:
+    def rely_on_plan(self, state: RunState) -> None:
         """Has the next round check all that the statement was planned with."""
+        bound = state.bound
         self.absent = bound.absent
         if bound.labels.wanted_indexes:
             self.rows_by_table = {wanted.table_id: 0 for wanted in bound.labels.wanted_indexes}
-            bound.outcome.rows_by_table = self.rows_by_table
-            bound.outcome.matches_by_table = self.matches_by_table
+            state.rows_by_table = self.rows_by_table
+            state.matches_by_table = self.matches_by_table
         if (gathered := bound.gathered) is not None:
             self.estimator.context = gathered.plan.context if bound.is_explained else None
             self.grants = gathered.grants

@@ -29,9 +29,10 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.inline.writes import InsertRun, UpdateRun
-from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.inline import InlineInsert, InlineUpdate
 from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, OnCommit
 from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
@@ -41,66 +42,68 @@ BUSY_MS = 100  # a round with two phases waits this long for a lock; most one-sh
 
 
 async def single_round(
-    gateway: Services, first: Statement, bound_statements: list[BoundStatement], may_be_inline: bool, deadline: int
+    gateway: Services, first: Statement, states: list[RunState], may_be_inline: bool, deadline: int
 ) -> SingleRound | None:
     """Returns the round that runs the planned statements, or None if they need steps.
 
     The `first` one has the settings of all. Unless the round `may_be_inline`, the shards must run them by themselves.
     """
-    bound = bound_statements[0]
-    if bound.kind == PlanKind.DDL or (first.context.temp_schema and _empties_on_commit(gateway, bound_statements)):
+    bound = states[0].bound
+    if bound.kind == PlanKind.DDL or (first.context.temp_schema and _empties_on_commit(gateway, states)):
         return None
     # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
     is_weak = first.isolation is not Isolation.SERIALIZABLE
-    if is_weak and any(map(isolation.locks_pushed_range, bound_statements)):
+    if is_weak and any(map(isolation.locks_pushed_range, states)):
         return None
     single: SingleRound | None = None
-    if are_direct(bound_statements):
-        single = SingleRound(bound_statements, parts_of(bound_statements))
-    elif bound.gathered is not None and len(bound_statements) == 1 and may_be_inline:
-        single = await _inline_round(gateway, bound, bound.gathered, deadline)
+    if are_direct(states):
+        single = SingleRound(states, parts_of(states))
+    elif bound.gathered is not None and len(states) == 1 and may_be_inline:
+        single = await _inline_round(gateway, states[0], bound.gathered, deadline)
     if single is not None and is_weak:
         single.is_weak = True
-        single.probes = any(map(isolation.searches_by_key, bound_statements))
+        single.probes = any(map(isolation.searches_by_key, states))
     return single
 
 
-def _empties_on_commit(gateway: Services, bound_statements: list[BoundStatement]) -> bool:
+def _empties_on_commit(gateway: Services, states: list[RunState]) -> bool:
     """Returns whether the statements use a temporary table with ON COMMIT DELETE ROWS."""
-    tables = [gateway.catalog.table_of(id) for bound in bound_statements for id in bound.entry_ids]
+    tables = [gateway.catalog.table_of(id) for state in states for id in state.bound.entry_ids]
     return any(table is not None and table.on_commit == OnCommit.DELETE_ROWS for table in tables)
 
 
 async def _inline_round(
-    gateway: Services, bound: BoundStatement, gathered: GatherStatement, deadline: int
+    gateway: Services, state: RunState, gathered: GatherStatement, deadline: int
 ) -> InlineRound | None:
     """Returns the round that runs the inline plan, or None if the statement needs steps.
 
     For an INSERT, it first draws the values of its sequences. They stay in `gathered.drawn`, so that the steps can use
     them.
     """
+    bound = state.bound
     plan = None if bound.is_explained else gathered.plan.inline_plan
     context = ReadContext(0, gateway.host.shards)
     size = length_of(gathered.values)
     if isinstance(plan, InlineUpdate) and plan.tries_one_round:
         if (update := try_inline(size, partial(UpdateRun, plan, gathered, context))) is None:
             return None
-        return InlineRound(bound, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
+        return InlineRound(state, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
     if not isinstance(plan, InlineInsert) or gathered.plan.resolves_conflicts:
         return None
     try:  # the wait is short, because the request has no id yet by which its client could cancel it
-        await draw(gateway.sequences, context, gathered, deadline, BUSY_MS)
+        if gathered.plan.sequences:
+            gathered = state.amend(drawn=await draw(gateway.sequences, context, gathered, deadline, BUSY_MS))
     except LockNotAvailable:
         return None
     insert = InsertRun(plan, gathered, context, gateway.statements.seed())
     steps = try_inline(size, lambda: insert.steps(insert.evaluate()))
     if steps is None or len(steps) != 1 or bound.expect_rows not in (-1, insert.row_count):
         return None
-    bound.outcome.effects = drawn_values(gathered)
+    state.effects = drawn_values(gathered)
     entries = [(id, version) for _, id, version in gathered.entries]
     # One shard is enough to check that the plan is current.
     next(iter(steps[0].values())).append(plan_check(entries, gathered.absent))
-    single = InlineRound(bound, with_grants(steps[0], gathered.grants), insert)
+    single = InlineRound(state, with_grants(steps[0], gathered.grants), insert)
     # The deferred checks come last, so that an immediate one reports its error first.
     checks = sorted(insert.checks, key=lambda check: check.timing == ConstraintTiming.DEFERRED)
     return single if all(single.add_check(check) for check in checks) else None
@@ -109,12 +112,12 @@ async def _inline_round(
 class SingleRound:
     """The fragments (`parts`) with which one attempt runs and commits statements, and the means to judge its votes."""
 
-    def __init__(self, bound_statements: list[BoundStatement], parts: FragmentsByShard) -> None:
+    def __init__(self, states: list[RunState], parts: FragmentsByShard) -> None:
         self.parts = parts
         self.orders_errors = False  # see `Attempt`
         self.is_weak = False  # see `Execute`
         self.probes = False  # likewise
-        self._bound_statements = bound_statements
+        self._states = states
 
     @property
     def needs_votes(self) -> bool:
@@ -134,16 +137,16 @@ class SingleRound:
 
     async def results(self, gateway: Services, by_shard: Rows, user: int, deadline: int) -> Results:
         """Returns one result for each statement, given the rows of the shards' votes. Raises a StoreError."""
-        return await gateway.statements.merge(self._bound_statements, by_shard, user, deadline)
+        return await gateway.statements.merge(self._states, by_shard, user, deadline)
 
 
 class InlineRound(SingleRound):
     """The single round of an inline plan. `insert` is None for an UPDATE."""
 
-    def __init__(self, bound: BoundStatement, parts: FragmentsByShard, insert: InsertRun | None) -> None:
-        super().__init__([bound], parts)
+    def __init__(self, state: RunState, parts: FragmentsByShard, insert: InsertRun | None) -> None:
+        super().__init__([state], parts)
         self.orders_errors = True
-        self._bound = bound
+        self._state = state
         self._insert = insert
         # Each check comes with the places of its fragments in `parts`, as (shard, position).
         self._checks: list[tuple[ConstraintCheck, list[tuple[str, int]]]] = []
@@ -207,11 +210,11 @@ class InlineRound(SingleRound):
                 # A fragment returns the number of its rows, and then these rows packed.
                 parents = [row[1] for shard, position in places for row in decoded(by_shard[shard])[position].rows]
                 _verify_parents(check, parents, insert.added)
-        self._bound.outcome.row_count = returned.row_count
-        result = as_result(self._bound, returned)
-        gathered = self._bound.gathered
+        self._state.row_count = returned.row_count
+        result = as_result(self._state.bound, returned)
+        gathered = self._state.bound.gathered
         if gathered is not None and gathered.session:
-            result.effects = self._bound.outcome.effects
+            result.effects = self._state.effects
         return [result]
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import msgspec
 
@@ -19,7 +20,8 @@ from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.read_context import ReadContext
-from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.run_state import RunState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.requests import Result
 
@@ -35,13 +37,14 @@ class Execution:
         gateway: Services,
         reads: ShardReads,
         number: int,
-        bound: BoundStatement,
+        state: RunState,
         gathered: GatherStatement,
         catalog_ts: int,
     ) -> None:
         self.gateway = gateway
         self.reads = reads
-        self.bound = bound
+        self.state = state
+        self.bound = state.bound
         self.gathered = gathered
         self.catalog_ts = catalog_ts
         self.plan = gathered.plan  # with what this execution has added, such as the keys of a union of searches
@@ -93,7 +96,7 @@ class Execution:
             raise failure or StoreError.of(outcome.error)
         if due := self.reads.access.defer(self.checks, self.gathered):
             await self.reads.check(due)
-        bound.outcome.row_count = outcome.row_count
+        self.state.row_count = outcome.row_count
         has_wrong_count = bound.expect_rows >= 0 and bound.expect_rows != outcome.row_count
         if has_wrong_count and not bound.is_explained:
             raise ExpectationFailed.of_rows(bound.expect_rows, outcome.row_count)
@@ -106,14 +109,24 @@ class Execution:
             content: bytes = await self.reads.compute(ReadTempFile(name))
             await self.write(msgspec.msgpack.decode(content, type=GatherResult))
 
+    def amend(self, **changes: Any) -> None:
+        """Changes these fields of `gathered` for the rest of this execution."""
+        self.gathered = msgspec.structs.replace(self.gathered, **changes)
+
+    def fix_seed(self, fresh: bytes) -> None:
+        """Fills in the empty parts of the statement's random seed. A restart then gets the same random values."""
+        seed = self.gathered.random_seed.completed(fresh.hex())
+        if seed != self.gathered.random_seed:
+            self.amend(random_seed=seed)
+            self.state.amend(random_seed=seed)
+
     def allow_files(self) -> None:
         """Prepares for runs that may use temporary files.
 
-        From now on, the number of rows in memory has a limit even for one page of a result, and `gathered` is a copy
-        that the runs may change. The original keeps the seed, so that a restart gets the same random values.
+        From now on, the number of rows in memory has a limit even for one page of a result.
         """
-        self.gathered.random_seed = self.gathered.random_seed.completed(self.gateway.statements.seed().hex())
-        self.gathered = msgspec.structs.replace(self.gathered, page=None)
+        self.fix_seed(self.gateway.statements.seed())
+        self.amend(page=None)
         self.context = msgspec.structs.replace(self.context, max_rows=self.gateway.host.constants.gather_rows)
 
     def inherit_priority(self) -> AbstractContextManager[None]:

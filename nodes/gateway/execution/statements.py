@@ -46,8 +46,9 @@ from nodes.sql.inline.writes import UpdateRun
 from nodes.sql.plans.bound import BoundStatement, PreparedRequest
 from nodes.sql.plans.inline import InlineUpdate
 from nodes.sql.plans.kinds import Plan, PlanKind
-from nodes.sql.prepare import CatalogLookup, PlanCache, add_options, check_reserved_table, has_long_values, prepare
+from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, prepare, with_options
 from nodes.sql.privileges import DENIED_WRITE
+from nodes.sql.run_state import RunState
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.storage.merge import results_of
@@ -143,20 +144,20 @@ class StatementProcessor:
                 is_current or _leave_to_shards(prepared, level, reads_latest and private is None)
             ):
                 if is_current and reads_latest:
-                    _spare_plan_checks(prepared.bound_statements)
+                    prepared.bound_statements = [_without_plan_check(bound) for bound in prepared.bound_statements]
                 return self._permitted(statements, prepared, user)
             else:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
 
-    def adopt(self, known: BoundStatement, statements: list[Statement], user: int) -> bool:
+    def adopt(self, known: RunState, statements: list[Statement], user: int) -> bool:
         """Works like `plan` for one statement whose plan is `known`. Returns False if it needs `plan` all the same.
 
         A known plan leaves the grants to the shards, so the caller must read the latest rows, in the committed catalog.
         """
         if self._access_level(statements, user) is None:
             return False
-        add_options(known, statements[0])
+        known.bound = with_options(known.bound, statements[0])
         return True
 
     async def wait_for_conversion(self, error: ErrorInfo, deadline: int, catalog_ts: int = 0) -> None:
@@ -201,17 +202,18 @@ class StatementProcessor:
             if statements[number].lacks:
                 _check_rights(bound, statements[number].lacks)
             if bound.reads_only and len(bound.fragments) == 1:
-                self._spread(bound)
+                prepared.bound_statements[number] = self._spread(bound)
         return prepared.bound_statements
 
-    def _spread(self, bound: BoundStatement) -> None:
+    def _spread(self, bound: BoundStatement) -> BoundStatement:
         """Moves a SELECT without a table, such as a pool's `SELECT 1`, to this gateway's `any_shard`.
 
         It is bound to the first shard, but any other will do.
         """
         ((shard, fragment),) = bound.fragments.items()
         if shard and not fragment.tables:
-            bound.fragments = {ids.group_code(self.any_shard()): fragment}
+            return replace(bound, fragments={ids.group_code(self.any_shard()): fragment})
+        return bound
 
     def _access_level(self, statements: list[Statement], user: int) -> AccessLevel | None:
         """Assigns the statements' roles. Returns their lowest access level, or None on an error."""
@@ -266,7 +268,7 @@ class StatementProcessor:
         live = self._host.shards.live
         return f"s{live[(self._host.node - 1) % len(live)]}"
 
-    def plan_ahead(self, statement: Statement, user: int) -> tuple[int, BoundStatement | None]:
+    def plan_ahead(self, statement: Statement, user: int) -> tuple[int, RunState | None]:
         """Binds the first statement of a transaction before that has begun, if its plan is cached.
 
         Returns `only_shard` or 0, and the bound statement if it may serve as a `known` plan.
@@ -277,23 +279,26 @@ class StatementProcessor:
         if prepared is None or prepared.error is not None:
             return 0, None
         bound = prepared.bound_statements[0]
-        anchor = self.only_shard(bound)
+        state = RunState(bound)
+        anchor = self.only_shard(state)
         # Without its times, it would get those of the transaction. A page may need a shard that is unknown here.
         is_complete = statement.statement_us and statement.page is None and bound.entry_ids
         if is_complete and _leave_to_shards(prepared, level, may_check_grants=True):
             with suppress(StoreError):  # `plan` raises it again, within the transaction
-                return anchor, self._permitted(statements, prepared, user)[0]
+                state.bound = self._permitted(statements, prepared, user)[0]
+                return anchor, state
         return anchor, None
 
-    def only_shard(self, bound: BoundStatement) -> int:
+    def only_shard(self, state: RunState) -> int:
         """Returns the number of the user shard to which all keys of the statement belong, or 0 if there is none."""
         shards = self._host.shards
         if len(shards.live) == 1:
             return shards.live[0]
+        bound = state.bound
         if (gathered := bound.gathered) is not None and isinstance(plan := gathered.plan.inline_plan, InlineUpdate):
             update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, ReadContext(0, shards)))
             return 0 if update is None else ids.group_code(update.shard)
-        if gathered is not None and len(keys := keys_written_by(bound)) == 1:
+        if gathered is not None and len(keys := keys_written_by(state)) == 1:
             table = gathered.plan.tables[gathered.plan.written[0]].table
             return KeyLocator(table, table.primary_key, len(table.primary_key)).locate(keys[0], shards)[1]
         return next(iter(bound.fragments)) if len(bound.fragments) == 1 else 0
@@ -322,25 +327,20 @@ class StatementProcessor:
             await self._deadlines.until(self._host.now + 1)
             await self.refresh_catalog(deadline)
 
-    async def merge(self, bound_statements: list[BoundStatement], rows: Rows, user: int, deadline: int) -> Results:
-        """Merges the shards' rows into one result for each statement, and sets each statement's `row_count`."""
-        return merge_on_loop(bound_statements, rows) or await self.merge_in_worker(
-            bound_statements, rows, user, deadline
-        )
+    async def merge(self, states: list[RunState], rows: Rows, user: int, deadline: int) -> Results:
+        """Merges the shards' rows into one result for each statement, and counts them in its state."""
+        return merge_on_loop(states, rows) or await self.merge_in_worker(states, rows, user, deadline)
 
-    async def merge_in_worker(
-        self, bound_statements: list[BoundStatement], rows: Rows, user: int, deadline: int
-    ) -> Results:
-        if (
-            not any(bound.merge.sql for bound in bound_statements)
-            and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES
-        ):
+    async def merge_in_worker(self, states: list[RunState], rows: Rows, user: int, deadline: int) -> Results:
+        bound_statements = [state.bound for state in states]
+        only_concatenates = not any(bound.merge.sql for bound in bound_statements)
+        if only_concatenates and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
             raise results_too_large()  # this saves the event loop from copying them for a worker
         encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
         results: Results
         results, counts = await self.in_worker(MergeRows(bound_statements, encoded), user, deadline)
-        for number, bound in enumerate(bound_statements):
-            bound.outcome.row_count, bound.outcome.rows_read = counts[number]
+        for number, state in enumerate(states):
+            state.row_count, state.rows_read = counts[number]
         return results
 
     def refresh_catalog(self, deadline: int) -> Future[None]:
@@ -433,20 +433,20 @@ def _leave_to_shards(prepared: PreparedRequest, level: AccessLevel | None, may_c
     """
     if prepared.error is not None:
         return not prepared.may_be_stale
-    for bound in prepared.bound_statements:
+    for number, bound in enumerate(prepared.bound_statements):
         needs_grants = must_check_grants(level, bound)
         if bound.catalog >= 0 or (needs_grants and not (may_check_grants and bound.grants)):
             return False
         if needs_grants:
-            bound.have_shards_check_grants()
+            prepared.bound_statements[number] = bound.with_grant_checks()
     return True
 
 
-def _spare_plan_checks(bound_statements: list[BoundStatement]) -> None:
+def _without_plan_check(bound: BoundStatement) -> BoundStatement:
     """Saves the round in which a shard would confirm a plan without entries, after `s0` has done that."""
-    for bound in bound_statements:
-        if (gathered := bound.gathered) is not None and not gathered.entries and not gathered.plan.runs_code:
-            bound.absent = ()
+    if (gathered := bound.gathered) is not None and not gathered.entries and not gathered.plan.runs_code:
+        return replace(bound, absent=())
+    return bound
 
 
 def must_check_grants(level: AccessLevel | None, bound: BoundStatement) -> bool:
@@ -469,20 +469,17 @@ def _elements(statement: Statement, binder: Binder) -> int:
     return len(_encode(params)) // 4
 
 
-def merge_on_loop(bound_statements: list[BoundStatement], rows: Rows) -> Results | None:
+def merge_on_loop(states: list[RunState], rows: Rows) -> Results | None:
     """Does `StatementProcessor.merge` on the event loop. Returns None if the rows are too many, or take too long."""
     if sum(map(_bytes_of, rows.values())) > MAX_MERGED_BYTES:
         return None
     LOOP_BUDGET.begin(TIME_BUDGET_MS)
     try:
-        results = results_of(bound_statements, {shard: decoded(part) for shard, part in rows.items()})
+        return results_of(states, {shard: decoded(part) for shard, part in rows.items()})
     except BudgetExceeded:
         return None
     finally:
         LOOP_BUDGET.end()
-    for number, bound in enumerate(bound_statements):
-        bound.outcome.row_count = results[number].row_count
-    return results
 
 
 def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
@@ -500,18 +497,19 @@ def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
         LOOP_BUDGET.end()
 
 
-def keys_written_by(bound: BoundStatement) -> Tuples:
+def keys_written_by(state: RunState) -> Tuples:
     """Works like `written_keys` for any statement, and returns [] if the event loop cannot compute the keys.
 
-    That depends on the time that they take, so the statement keeps the first answer.
+    That depends on the time that they take, so its state keeps the first answer.
     """
+    bound = state.bound
     gathered = bound.gathered
     if gathered is None or bound.kind not in (PlanKind.UPDATE, PlanKind.DELETE) or bound.is_explained:
         return []
-    if bound.written_keys is None:
+    if state.written_keys is None:
         size = VALUE_BYTES * sum([len(value) for value in gathered.values if isinstance(value, list)])
-        bound.written_keys = try_inline(size + len(gathered.plan.sql), partial(written_keys, gathered)) or []
-    return bound.written_keys
+        state.written_keys = try_inline(size + len(gathered.plan.sql), partial(written_keys, gathered)) or []
+    return state.written_keys
 
 
 def _bytes_of(rows: list[ShardRows] | Raw) -> int:
@@ -523,15 +521,15 @@ def decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
     return decode_rows(rows) if isinstance(rows, Raw) else rows
 
 
-def are_direct(bound_statements: list[BoundStatement]) -> bool:
-    return all([bound.is_direct for bound in bound_statements])  # noqa: C419
+def are_direct(states: list[RunState]) -> bool:
+    return all([state.bound.is_direct for state in states])  # noqa: C419
 
 
-def parts_of(bound_statements: Sequence[BoundStatement]) -> dict[str, list[Fragment]]:
+def parts_of(states: Sequence[RunState]) -> dict[str, list[Fragment]]:
     """Returns the fragments that each shard runs, in order."""
     parts: dict[str, list[Fragment]] = {}
-    for bound in bound_statements:
-        for shard, fragment in bound.fragments.items():
+    for state in states:
+        for shard, fragment in state.bound.fragments.items():
             parts.setdefault(f"s{shard}", []).append(fragment)
     return parts
 

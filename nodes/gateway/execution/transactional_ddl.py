@@ -24,8 +24,8 @@ from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.ddl.planner import DdlPlan, Fill
 from nodes.sql.interruptions import FIRES_TRIGGERS
-from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import OnCommit
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol import schema_log
@@ -48,7 +48,7 @@ class TransactionalDdl:
         self.gateway = gateway
         self.access = access
         self.user = user
-        self.on_planned: Callable[[list[BoundStatement]], None] = partial(refuse_locks_on_system_tables, user=user)
+        self.on_planned: Callable[[list[RunState]], None] = partial(refuse_locks_on_system_tables, user=user)
         self.online: OnlineChange | None = None  # if the transaction has only one change
         self._txn = SchemaTxn(gateway, access, user)
         self._changer: SchemaChanger | None = None  # the newest one

@@ -16,7 +16,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.encodings import Encoding
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
-from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 
@@ -86,7 +86,7 @@ class Portal:
         self.is_holdable = is_holdable
         self.is_autocommit = is_autocommit
         self.formats: list[int] = []
-        self.planned: BoundStatement | None = None  # by the short path, until it runs
+        self.planned: RunState | None = None  # by the short path, until it runs
         self.rows: ResultSet | None = None
         self.created_at = time.monotonic_ns()
         self.is_uncommitted = True  # its transaction is still open

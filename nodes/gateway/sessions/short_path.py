@@ -29,7 +29,7 @@ from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
 from nodes.recorders.activity import TIMED_OUT, RequestKind
-from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import CommandKind
@@ -148,25 +148,25 @@ class ShortPath:
         match = self._known.find(settings.plan_scope, sql, params, now_us, statement_us, settings.application)
         if match is None:
             return None
-        known, bound = match
+        known, state = match
         self._sql = sql
         self._comment = comment
         self._params = params
         self._formats = formats
         txn = None if block is None else block.txn
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
-        is_beside = known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound)))
+        is_beside = known.is_read and (block is None or (txn is not None and txn.may_read_beside(state.bound)))
         if is_beside and formats in _TEXT_FORMATS and known.tries_read_run():
-            return ReadRun(session.gateway, session.user.account.id, known, bound, "" if txn is None else txn.id)
+            return ReadRun(session.gateway, session.user.account.id, known, state, "" if txn is None else txn.id)
         statement = self._statement
         if statement is None and (parsed := commands.cached(session.user.account.id, sql)):
             statement = PreparedStatement(parsed[0], [])
         if statement is None:
             return None
-        portal = self._portal(statement, bound, known.is_read)
+        portal = self._portal(statement, state, known.is_read)
         return None if portal.planned is None else portal
 
-    def _portal(self, statement: PreparedStatement, plan: BoundStatement, is_read: bool) -> Portal:
+    def _portal(self, statement: PreparedStatement, plan: RunState, is_read: bool) -> Portal:
         """Returns the statement's portal, which has the `plan` unless it must take the general way."""
         portal = Portal(statement, self._params, is_autocommit=self._session.transactions.block is None)
         portal.formats = self._formats
@@ -183,7 +183,7 @@ class ShortPath:
             except StoreError:
                 self._take_messages()
                 raise
-        return self._portal(statement, failed.bound, is_read=True)
+        return self._portal(statement, failed.state, is_read=True)
 
     def _may_run_alone(self, portal: Portal, is_read: bool) -> bool:
         """Returns whether a statement outside a block is an ordinary one-shot request."""
@@ -248,7 +248,7 @@ class ShortPath:
             session.timeouts.stop()
             return
         block.has_queried = True
-        block.txn.note_query(self._sql, read.bound, read.begun_us)
+        block.txn.note_query(self._sql, read.state, read.begun_us)
         if self._statement is not None:
             portal = Portal(self._statement, [])
             portal.rows = ResultSet("SELECT", Result(read.known.columns), is_counted=True)

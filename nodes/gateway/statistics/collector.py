@@ -28,6 +28,7 @@ from nodes.sql.locks import INTENTION_MODES
 from nodes.sql.plans.bound import BoundStatement, PreparedRequest
 from nodes.sql.plans.kinds import IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX, caller_of
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
 from txstore.protocol import ids
@@ -88,7 +89,7 @@ class StatementStatistics:
         totals: CumulativeCounters,
     ) -> None:
         self.totals = totals
-        self.current: dict[bytes, list[BoundStatement]] = {}
+        self.current: dict[bytes, list[RunState]] = {}
         self.evaluated = dict.fromkeys(EvaluatedBy, 0)
         self.plan_misses = 0
         self.planning_s = 0.0
@@ -114,7 +115,7 @@ class StatementStatistics:
 
     def record_run(
         self,
-        bound_statements: list[BoundStatement],
+        states: list[RunState],
         user: int,
         txn: str,
         seconds: float,
@@ -124,13 +125,14 @@ class StatementStatistics:
         """Counts the statements of a finished request. `txn` is the id of its transaction, or "". `loops` belongs to
         its SQL session, if it has one.
         """
-        for bound in bound_statements:
+        for state in states:
+            bound = state.bound
             counts = self._counts(bound, user)
             if counts is None:
                 continue
-            share_s = max(seconds, 0.0) / len(bound_statements)
+            share_s = max(seconds, 0.0) / len(states)
             counts.total_s += share_s
-            evaluator = bound.outcome.evaluator
+            evaluator = state.evaluator
             if bound.gathered is None:
                 evaluator = EvaluatedBy.POSTGRES if bound.kind == PlanKind.DDL else EvaluatedBy.SHARDS
             if not bound.caller.is_further_part:
@@ -143,23 +145,19 @@ class StatementStatistics:
             if not is_failed:
                 # The shards do not measure short searches, which read about the rows that they find.
                 if bound.kind != PlanKind.INSERT:
-                    rows_read = max(bound.outcome.rows_read, bound.outcome.row_count)
+                    rows_read = max(state.rows_read, state.row_count)
                 else:
-                    rows_read = 0 if bound.gathered is None else bound.outcome.rows_read
-                counts.rows += bound.outcome.row_count
+                    rows_read = 0 if bound.gathered is None else state.rows_read
+                counts.rows += state.row_count
                 counts.rows_read += rows_read
                 if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
-                    self.totals.record_run(bound, share_s, rows_read)
+                    self.totals.record_run(state, share_s, rows_read)
                     self.evaluated[evaluator] += not bound.caller.is_further_part
                 # Only an application's own calls on its tables can get advice.
                 if bound.labels.outline and not (counts.is_own or bound.is_explained):
                     if bound.labels.wanted_indexes and not bound.caller.is_further_part:
-                        self._record_scans(bound, user)
-                    if (
-                        loops is not None
-                        and len(bound_statements) == 1
-                        and loops.on_call(bound, txn, share_s, self._now)
-                    ):
+                        self._record_scans(state, user)
+                    if loops is not None and len(states) == 1 and loops.on_call(state, txn, share_s, self._now):
                         self._looping[loops] = None
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
@@ -168,7 +166,7 @@ class StatementStatistics:
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
                 if bound.fragments and not is_failed:
-                    self.tables.record_fragment(next(iter(bound.fragments.values())), bound.outcome.rows_read)
+                    self.tables.record_fragment(next(iter(bound.fragments.values())), state.rows_read)
 
     def record_planning(
         self, statements: list[Statement], prepared: PreparedRequest, user: int, seconds: float
@@ -196,15 +194,16 @@ class StatementStatistics:
             if error is not None:
                 self.totals.record_error(bound.caller.database, error)
 
-    def _record_scans(self, bound: BoundStatement, user: int) -> None:
+    def _record_scans(self, state: RunState, user: int) -> None:
         """Counts a call for each index that its plan lacks, unless it has read little of that table."""
+        bound = state.bound
         for wanted in bound.labels.wanted_indexes:
-            rows_read = bound.outcome.rows_read
-            if bound.outcome.rows_by_table is not None and wanted.gain != IndexGain.OTHER_START:
-                rows_read = bound.outcome.rows_by_table[wanted.table_id]
+            rows_read = state.rows_read
+            if state.rows_by_table is not None and wanted.gain != IndexGain.OTHER_START:
+                rows_read = state.rows_by_table[wanted.table_id]
             if rows_read < MIN_SCANNED_ROWS or wanted.table.startswith(RESERVED_PREFIX):
                 continue
-            if (matches := self._matches(bound, wanted)) is None:
+            if (matches := self._matches(state, wanted)) is None:
                 continue
             key = (bound.text, bound.labels.namespace, wanted.ddl, wanted.version)
             if key not in self._scans and self._admit_suspect(user):
@@ -222,15 +221,15 @@ class StatementStatistics:
                 counts.rows += matches
                 counts.rows_read += rows_read
 
-    def _matches(self, bound: BoundStatement, wanted: WantedIndex) -> int | None:
+    def _matches(self, state: RunState, wanted: WantedIndex) -> int | None:
         """Returns how many rows a call has needed of the table that lacks an index, or None if that is unknown.
 
         A run on cached tables does not tell. But the statement has run on the shards before, so that number serves.
         """
         if wanted.gain != IndexGain.SUMMARIZED:
-            return bound.outcome.row_count
-        key = (bound.text, wanted.table_id)
-        matches = (bound.outcome.matches_by_table or {}).get(wanted.table_id, self._known_matches.pop(key, None))
+            return state.row_count
+        key = (state.bound.text, wanted.table_id)
+        matches = (state.matches_by_table or {}).get(wanted.table_id, self._known_matches.pop(key, None))
         if matches is not None:
             self._known_matches[key] = matches
             if len(self._known_matches) > MAX_KNOWN_MATCHES:
@@ -254,17 +253,17 @@ class StatementStatistics:
         self._suspects_of_user[user] += 1
         return True
 
-    def record_abort(self, bound_statements: list[BoundStatement], user: int) -> None:
+    def record_abort(self, states: list[RunState], user: int) -> None:
         """Counts an abort for each of the statements."""
-        for bound in bound_statements:
-            if (counts := self._counts(bound, user)) is not None:
+        for state in states:
+            if (counts := self._counts(state.bound, user)) is not None:
                 counts.aborts += 1
 
     def record_wait(self, wait: LockWaited) -> None:
         """Adds a wait for a lock, which a shard has reported, to the statement that waited."""
-        bound_statements = self.current.get(wait.txn, [])
-        if 0 <= wait.statement < len(bound_statements):
-            counts = self._counts(bound_statements[wait.statement], ids.owner_of(wait.txn))
+        states = self.current.get(wait.txn, [])
+        if 0 <= wait.statement < len(states):
+            counts = self._counts(states[wait.statement].bound, ids.owner_of(wait.txn))
             if counts is not None:
                 counts.lock_wait_s += wait.waited_ms / 1_000
 

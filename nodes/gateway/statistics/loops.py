@@ -23,6 +23,7 @@ from collections.abc import Callable
 from nodes.core.replicated_log import TICK_MS
 from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.run_state import RunState
 from txstore.protocol.sqlcommenter import tags_of
 from txstore.protocol.workload import LoopCounts
 
@@ -116,13 +117,14 @@ class LoopFinder:
         self._many_rows: Series | None = None  # the last one whose call has returned enough rows for a loop
         self._many_rows_position = 0
 
-    def on_call(self, bound: BoundStatement, txn: str, seconds: float, now: int) -> bool:
+    def on_call(self, state: RunState, txn: str, seconds: float, now: int) -> bool:
         """Takes a successful statement. `txn` is the id of its transaction, or "", and `now` a tick.
 
         Returns True if its series has become long enough for a loop. Then call `end_quiet` from time to time.
         """
+        bound = state.bound
         if bound.caller.is_further_part:
-            self._on_further_rows(bound)
+            self._on_further_rows(state)
             return False
         self._position += 1
         series = self._series.pop(bound.text, None)
@@ -153,23 +155,23 @@ class LoopFinder:
         series.called_at = now
         series.txn = txn
         series.calls += 1
-        series.rows += bound.outcome.row_count
-        series.last_rows = bound.outcome.row_count
+        series.rows += state.row_count
+        series.last_rows = state.row_count
         series.total_s += seconds
         if series.calls == MIN_CALLS:
             series.comment = self._comment()
-        if bound.outcome.row_count >= MIN_CALLS and bound.kind == PlanKind.SELECT:
+        if state.row_count >= MIN_CALLS and bound.kind == PlanKind.SELECT:
             self._many_rows = series
             self._many_rows_position = self._position
         return series.calls == MIN_CALLS
 
-    def _on_further_rows(self, bound: BoundStatement) -> None:
+    def _on_further_rows(self, state: RunState) -> None:
         """Adds a later page of a result, as of a cursor, to the rows that the loops over it may have."""
         for series in self._series.values():
-            if series.text == bound.text:
-                series.last_rows += bound.outcome.row_count
-            elif series.parent == bound.text:
-                series.parent_rows += bound.outcome.row_count
+            if series.text == state.bound.text:
+                series.last_rows += state.row_count
+            elif series.parent == state.bound.text:
+                series.parent_rows += state.row_count
 
     def end_quiet(self, now: int) -> bool:
         """Ends the long series that have paused, as on a connection that is kept. Returns whether one remains."""

@@ -17,6 +17,7 @@ from nodes.gateway.catalog.committed import Catalog
 from nodes.sql.databases import all_databases, database_def, find_database
 from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.run_state import RunState
 from txstore.errors import Conflict, StoreError
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.totals import DatabaseTotals, NodeTotals, StatementsReset, StatementTotals, TotalsKey, evict
@@ -41,8 +42,9 @@ class CumulativeCounters:
         self._resets: deque[StatementsReset] = deque(maxlen=MAX_RESETS)
         self._evictions = 0
 
-    def record_run(self, bound: BoundStatement, seconds: float, rows_read: int) -> None:
+    def record_run(self, state: RunState, seconds: float, rows_read: int) -> None:
         """Counts a statement that has succeeded."""
+        bound = state.bound
         database = self._database(bound.caller.database)
         if (
             database is None or database.namespace != bound.labels.namespace
@@ -51,10 +53,10 @@ class CumulativeCounters:
         database.active_time += seconds * 1_000
         database.tup_returned += rows_read
         if bound.kind == PlanKind.SELECT and not bound.is_explained:
-            database.tup_fetched += bound.outcome.row_count
+            database.tup_fetched += state.row_count
         key = (database.namespace, bound.caller.role_id, bound.labels.generic_text or bound.text)
         totals = self._statements.get(key) or self._add_statement(key)
-        totals.rows += bound.outcome.row_count
+        totals.rows += state.row_count
         totals.total_s += seconds
         totals.squares += seconds * seconds
         if not bound.caller.is_further_part:

@@ -1,20 +1,22 @@
-"""Defines a bound statement: a plan together with the values of one execution (nodes/sql/binding.py)."""
+"""Defines a bound statement: a plan together with the values of one execution (nodes/sql/binding.py).
+
+It is immutable. What its runs find out is in their `RunState` (nodes/sql/run_state.py).
+"""
 
 from __future__ import annotations
 
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.sql.fragments import Fragment
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.plans.kinds import ExplainFormat, PlanKind, WantedIndex
 from nodes.sql.schema import SequenceState, TableDef
 from txstore.errors import ErrorInfo
-from txstore.protocol.effects import Effect
 from txstore.protocol.namespaces import UNKNOWN_NAMESPACE
 from txstore.protocol.requests import NO_SEED, Column, CopyPart, Description, PageRequest, RandomSeed
-from txstore.protocol.workload import EvaluatedBy
 
 DecodedColumns = tuple[int, ...]
 """Positions of the result columns that must be converted for the client (`types.decoder`)."""
@@ -35,7 +37,7 @@ class MergePlan(msgspec.Struct, array_like=True, frozen=True):
     is_partial: bool = False  # `sql` must run even if only one shard answers
 
 
-class GatherStatement(msgspec.Struct, array_like=True):
+class GatherStatement(msgspec.Struct, array_like=True, frozen=True):
     """Holds a gathered statement with the `values` of its parameters, followed by the CLOCKS. `entries` are
     as in `DataPlan`. With a `page`, only that part of its result is wanted. The other fields are as in `Statement`."""
 
@@ -75,28 +77,7 @@ class Caller(msgspec.Struct, array_like=True, frozen=True):
     is_further_part: bool = False  # it is one more page or batch of a call, which counts only once
 
 
-class RunOutcome(msgspec.Struct, array_like=True):
-    """Holds what the runs of a statement have found out, besides the rows of its result."""
-
-    row_count: int = 0
-    rows_read: int = 0  # see `StatementCounts`
-    evaluator: EvaluatedBy = EvaluatedBy.GATEWAY  # of a statement with a gathered plan
-    effects: list[Effect] = []  # known before its rows are written
-    drawn: dict[int, tuple[int, bool, int]] | None = None  # by its code; see `Statement.drawn`
-    discovered: GatherStatement | None = None  # the statement with all that the runs of its code have used
-    rows_by_table: dict[int, int] | None = (
-        None  # what a gathered run has scanned of the tables that want an index, by id
-    )
-    matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
-    failure: Any = None  # the exception of a run on the short path, until a `StatementRun` takes it over
-
-    def take_failure(self) -> Exception:
-        failure: Exception = self.failure
-        self.failure = None
-        return failure
-
-
-class BoundStatement(msgspec.Struct, array_like=True):
+class BoundStatement(msgspec.Struct, array_like=True, frozen=True):
     """Holds a statement that is ready to run: each shard's fragment (0 is `s0`), and how to merge the answers.
 
     `expect_rows` is -1 unless the client demands that count. `reads_only` comes from the plan, and `from_json` and
@@ -104,7 +85,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     that hold the cluster secret (prepare.py). A statement with a `gathered` plan may have `fragments` too, by which the
     shards can run it without the help of an index.
 
-    `labels` and `caller` serve only the statistics, and a run leaves its results in `outcome`.
+    `labels` and `caller` serve only the statistics.
     """
 
     kind: PlanKind
@@ -131,16 +112,13 @@ class BoundStatement(msgspec.Struct, array_like=True):
     granting_ids: tuple[int, ...] = ()  # the ids of the entries in `DataPlan.grants`
     labels: PlanLabels = PlanLabels()
     caller: Caller = Caller()
-    outcome: RunOutcome = msgspec.field(default_factory=RunOutcome)
     is_carried_out: bool = False  # see `ExplainPlan`
-    written_keys: list[tuple[Any, ...]] | None = None  # None until they are computed (gather/keyed_writes.py)
 
-    def have_shards_check_grants(self) -> None:
-        """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""
-        for fragment in self.fragments.values():
-            fragment.grants = self.grants
-        if self.gathered is not None:
-            self.gathered.grants = self.grants
+    def with_grant_checks(self) -> BoundStatement:
+        """Returns the statement with its `grants` sent along, so that the shards confirm the role's privileges."""
+        fragments = {shard: replace(fragment, grants=self.grants) for shard, fragment in self.fragments.items()}
+        gathered = None if self.gathered is None else replace(self.gathered, grants=self.grants)
+        return replace(self, fragments=fragments, gathered=gathered)
 
     @property
     def is_direct(self) -> bool:
@@ -160,12 +138,6 @@ class BoundStatement(msgspec.Struct, array_like=True):
         if self.gathered is not None:
             return [id for _, id, _ in self.gathered.entries]
         return [id for fragment in self.fragments.values() for id, _ in fragment.tables]
-
-    def __post_init__(self) -> None:
-        if self.expect_rows >= 0 and len(self.fragments) == 1:
-            # A single shard checks the count itself, because it may commit before the gateway sees the rows.
-            (fragment,) = self.fragments.values()
-            fragment.expect_rows = self.expect_rows
 
 
 class PreparedRequest(msgspec.Struct, array_like=True):
@@ -187,18 +159,17 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     def pack(self, same_plan_as: dict[int, int]) -> None:
         """Removes the columns and the gathered plan from each statement whose number is a key of `same_plan_as`."""
         self.same_plan_as = same_plan_as
-        for bound in [self.bound_statements[number] for number in same_plan_as]:
-            bound.columns = ()
-            if bound.gathered is not None:
-                bound.gathered.plan = GatherPlan("", [])
-                bound.gathered.entries = []
+        for number in same_plan_as:
+            self._set_plan(number, (), GatherStatement(GatherPlan("", []), [], []))
 
     def unpack(self) -> None:
         """Restores what `pack` has removed."""
-        for bound, first in [
-            (self.bound_statements[number], self.bound_statements[first]) for number, first in self.same_plan_as.items()
-        ]:
-            bound.columns = first.columns
-            if bound.gathered is not None and first.gathered is not None:
-                bound.gathered.plan = first.gathered.plan
-                bound.gathered.entries = first.gathered.entries
+        for number, first in self.same_plan_as.items():
+            self._set_plan(number, self.bound_statements[first].columns, self.bound_statements[first].gathered)
+
+    def _set_plan(self, number: int, columns: tuple[Column, ...], source: GatherStatement | None) -> None:
+        bound = self.bound_statements[number]
+        gathered = bound.gathered
+        if gathered is not None and source is not None:
+            gathered = replace(gathered, plan=source.plan, entries=source.entries)
+        self.bound_statements[number] = replace(bound, columns=columns, gathered=gathered)

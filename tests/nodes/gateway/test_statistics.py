@@ -6,6 +6,8 @@ import re
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec.structs import replace
+
 from nodes.gateway.statistics.collector import (
     MAX_FURTHER_SENDERS,
     MAX_TEXTS_PER_USER,
@@ -19,6 +21,7 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.locks import Lock
 from nodes.sql.plans.bound import BoundStatement, Caller, MergePlan, PlanLabels
 from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.run_state import RunState
 from nodes.sql.schema import BIGINT, ColumnDef, TableDef
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import Statement
@@ -43,9 +46,8 @@ def new_statistics() -> StatementStatistics:
 def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1, **fields: Any) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
     bound = BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text)
-    bound.labels = PlanLabels(namespace="")
-    bound.caller = Caller(**fields)
-    statistics.record_run([bound], user, "t1", 0.5, is_failed=False, loops=None)
+    bound = replace(bound, labels=PlanLabels(namespace=""), caller=Caller(**fields))
+    statistics.record_run([RunState(bound)], user, "t1", 0.5, is_failed=False, loops=None)
 
 
 def test_only_the_sender_makes_a_statement_our_own() -> None:

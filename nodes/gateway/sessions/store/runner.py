@@ -42,7 +42,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.audit import VIA_SQL
@@ -143,7 +143,7 @@ class SessionRunner:
             return self._rows_of(command, await self._fetch(command, beside, statement))
         return await self._fetch_rows(block, command, statement, None)
 
-    def run_planned(self, command: SqlCommand, params: Params, planned: BoundStatement) -> Awaitable[ResultSet]:
+    def run_planned(self, command: SqlCommand, params: Params, planned: RunState) -> Awaitable[ResultSet]:
         """Works like `run` for a statement that the short path has `planned`, and found to be allowed."""
         if (block := self._transactions.block) is not None:
             block.has_queried = True
@@ -166,7 +166,7 @@ class SessionRunner:
         )
 
     async def _fetch_rows(
-        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, known: BoundStatement | None
+        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, known: RunState | None
     ) -> ResultSet:
         """Runs a statement, and prepares the reading of its further pages. Only its first run has the `known` plan."""
         scope: ReadScope
@@ -194,7 +194,7 @@ class SessionRunner:
         rows.is_materialized = command.kind != CommandKind.READ or is_committed
         rows.is_cancellable = not rows.is_materialized
         if (current := self._transactions.block) is not None and current.txn is not None:
-            rows.set_usage(usage_of(current.txn.last_bound_statements))
+            rows.set_usage(usage_of(current.txn.last_states))
         return rows
 
     async def _in_turn(self, start: Callable[[], Awaitable[list[Result]]]) -> list[Result]:
@@ -212,13 +212,13 @@ class SessionRunner:
             admission.leave(permit)
 
     def _send(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None = None
     ) -> Awaitable[list[Result]]:
         """Runs a statement once, when it is its turn."""
         return self._in_turn(partial(self._start, scope, command, statement, known))
 
     def _start(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None
     ) -> Awaitable[list[Result]]:
         """Runs a statement in the way that the module's table gives."""
         if isinstance(scope, TransactionBlock) and not scope.is_read_only:
@@ -241,7 +241,7 @@ class SessionRunner:
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
     async def _run_select(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None
     ) -> list[Result]:
         """Runs a SELECT outside a block. It is tried as a read, but may turn out to write or lock, as in a function.
 
@@ -288,7 +288,7 @@ class SessionRunner:
         return outcome
 
     async def _read(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None = None
     ) -> list[Result]:
         """Runs a query as a one-shot request. The first read chooses the snapshot of the `scope`.
 
@@ -303,7 +303,7 @@ class SessionRunner:
         return results
 
     async def _write(
-        self, statements: list[Statement], commands: Sequence[SqlCommand], known: BoundStatement | None = None
+        self, statements: list[Statement], commands: Sequence[SqlCommand], known: RunState | None = None
     ) -> list[Result]:
         """Runs a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL

@@ -37,7 +37,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
-from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.run_state import RunState
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
@@ -167,7 +167,7 @@ class Transactions:
     # -- one-shot requests
 
     def read(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None
     ) -> Awaitable[Reply]:
         """Runs a query without locks, at the snapshot of the `scope` or at one that the settings ask for.
 
@@ -186,7 +186,7 @@ class Transactions:
         return self._submit([command], partial(self.requester.start, request, known))
 
     def write(
-        self, commands: Sequence[SqlCommand], statements: list[Statement], key: str, known: BoundStatement | None = None
+        self, commands: Sequence[SqlCommand], statements: list[Statement], key: str, known: RunState | None = None
     ) -> Awaitable[Reply]:
         """Runs statements that commit by themselves, with the lock fence, and under the idempotency `key` if any."""
         request = self._new_request(statements)
@@ -272,7 +272,7 @@ class Transactions:
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
     async def run_step(
-        self, block: TransactionBlock, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
+        self, block: TransactionBlock, command: SqlCommand, statement: Statement, known: RunState | None = None
     ) -> list[Result]:
         """Runs a statement in the block's interactive transaction, which it begins if necessary."""
         self.require_writer()  # the user may have lost that right since BEGIN
@@ -295,7 +295,7 @@ class Transactions:
                 return decoded(await self.interrupts.wait(self._run(txn, statements, known)))
             finally:  # an error of the statement may come from early effects too
                 if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
-                    block.unfetched.check_statement(txn.last_bound_statements)
+                    block.unfetched.check_statement(txn.last_states)
         except StoreError as error:
             self._on_step_failed(block, error)
             raise command.locate_error(error) from None
@@ -340,7 +340,7 @@ class Transactions:
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _run(self, txn: InteractiveTxn, statements: list[Statement], known: BoundStatement | None) -> Future[Any]:
+    def _run(self, txn: InteractiveTxn, statements: list[Statement], known: RunState | None) -> Future[Any]:
         """Starts the statements in the transaction, and returns the future of their results."""
         # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
         # hold locks, because even its reads take locks, which would stop the writers.

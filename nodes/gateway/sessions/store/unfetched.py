@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.run_state import RunState
 from txstore.errors import NotSupported
 from txstore.protocol.effects import Effect, EffectKind
 
@@ -38,26 +38,24 @@ class Usage(NamedTuple):
 NO_USAGE = Usage(frozenset(), frozenset(), frozenset(), False)
 
 
-def usage_of(bound_statements: list[BoundStatement]) -> Usage:
+def usage_of(states: list[RunState]) -> Usage:
     """Returns the usage of a query that has run."""
-    gathered = (bound_statements[0].outcome.discovered or bound_statements[0].gathered) if bound_statements else None
+    gathered = (states[0].discovered or states[0].bound.gathered) if states else None
     if gathered is None or not (gathered.plan.runs_code or gathered.plan.sequences or gathered.plan.filters_by_calls):
         return NO_USAGE
     sequences = frozenset([sequence.id for sequence, count in gathered.plan.sequences if count])
     read = frozenset(gathered.plan.volatile_reads)
-    return Usage(frozenset(_written_ids(bound_statements[0])), sequences, read, gathered.plan.filters_by_calls)
+    return Usage(frozenset(_written_ids(states[0])), sequences, read, gathered.plan.filters_by_calls)
 
 
-def _written_ids(bound: BoundStatement) -> list[int]:
-    if (gathered := bound.outcome.discovered or bound.gathered) is not None:
+def _written_ids(state: RunState) -> list[int]:
+    if (gathered := state.discovered or state.bound.gathered) is not None:
         return [gathered.plan.tables[at].table.id for at in gathered.plan.written]
-    return [] if bound.kind == PlanKind.SELECT else bound.entry_ids
+    return [] if state.bound.kind == PlanKind.SELECT else state.bound.entry_ids
 
 
-def _used_ids(bound: BoundStatement) -> list[int]:
-    return (
-        bound.entry_ids if bound.outcome.discovered is None else [id for _, id, _ in bound.outcome.discovered.entries]
-    )
+def _used_ids(state: RunState) -> list[int]:
+    return state.bound.entry_ids if state.discovered is None else [id for _, id, _ in state.discovered.entries]
 
 
 class UnfetchedRows:
@@ -99,14 +97,14 @@ class UnfetchedRows:
         """Returns whether PostgreSQL would lack some of the effects."""
         return self.is_rolled_back or not self.is_done
 
-    def check(self, bound: BoundStatement) -> None:
+    def check(self, state: RunState) -> None:
         """Raises NotSupported if the outcome of a statement may depend on the time at which the rows are computed."""
-        is_ddl = bound.kind == PlanKind.DDL
+        is_ddl = state.bound.kind == PlanKind.DDL
         is_fetchable = not self.is_done and self.is_open()
         changed = self.usage.written | self.usage.sequences if is_fetchable else self.usage.written
-        if changed and (is_ddl or not changed.isdisjoint(_used_ids(bound))):
+        if changed and (is_ddl or not changed.isdisjoint(_used_ids(state))):
             raise _refusal("uses what a cursor or a portal changes")
-        if is_fetchable and self.usage.read and (is_ddl or not self.usage.read.isdisjoint(_written_ids(bound))):
+        if is_fetchable and self.usage.read and (is_ddl or not self.usage.read.isdisjoint(_written_ids(state))):
             if self.kinds:  # its query cannot run again
                 raise _refusal("writes what the functions of a cursor or a portal read")
             self.is_outdated = True
@@ -120,11 +118,11 @@ class UnfetchedPortals:
     def __init__(self) -> None:
         self.by_portal: dict[int, UnfetchedRows] = {}
 
-    def check_statement(self, bound_statements: list[BoundStatement]) -> None:
+    def check_statement(self, states: list[RunState]) -> None:
         """Checks a statement that has run. Its error fails the transaction, so its writes are undone."""
         for rows in self._pending():
-            for bound in bound_statements:
-                rows.check(bound)
+            for state in states:
+                rows.check(state)
 
     def check_settings(self) -> None:
         """Checks that neither the settings nor the schema are ahead of the fetched rows."""
