@@ -17,8 +17,8 @@ decides what they mean:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -338,6 +338,16 @@ class LockingAccess(ShardAccess):
     def snapshot_ts(self) -> int:
         """Returns the timestamp of the snapshot on which the running statement relies so far, or 0."""
         return self.repeatable_ts if self.snapshot is None else self.snapshot.ts
+
+    @contextmanager
+    def without_snapshot(self) -> Iterator[None]:
+        """Lets the steps of a block under READ COMMITTED rely on their locks alone."""
+        snapshot = self.snapshot
+        self.snapshot = None
+        try:
+            yield
+        finally:
+            self.snapshot = snapshot
 
     def run(self, parts: FragmentsByShard, deadline: int, checks: FragmentsByShard | None = None) -> Awaitable[Rows]:
         """Runs a step, in which the `checks` of constraints follow the `parts`.

@@ -31,7 +31,7 @@ from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH, FirstRows, after_skipping
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import ComputeValues, RereadRows
+from nodes.sql.gather.steps import ComputeValues, NewRows, RereadRows
 from nodes.sql.locks import LockMode
 from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError, TooLarge
@@ -178,8 +178,7 @@ class Gathering:
 
         If another transaction has changed one of its rows, READ COMMITTED would begin the whole statement anew, and so
         might never finish a table that is in use. So if a statement scans only the table that it writes, a later page
-        is evaluated again instead, on the latest versions of its rows, as in PostgreSQL. The source of an INSERT must
-        keep to one snapshot.
+        is evaluated again instead, as in PostgreSQL. The source of an INSERT must keep to one snapshot.
         """
         execution = self._execution
         writer = execution.reads.access.writer
@@ -196,27 +195,33 @@ class Gathering:
         except Conflict as error:
             if not is_concurrent_update(error.info):
                 raise
-        snapshot = writer.snapshot
-        writer.snapshot = None  # these steps rely on their locks alone
-        try:
-            outcome = await self._evaluation({0: await self._latest_versions(page)}, part).run()
+        with writer.without_snapshot():
+            outcome = await self._on_latest_versions(outcome, page, part)
             await execution.write(outcome)
-        finally:
-            writer.snapshot = snapshot
         return outcome
 
-    async def _latest_versions(self, page: Fetched) -> Fetched:
-        """Locks and reads the rows of a page of the only scan. Raises `concurrent_update` if one is gone, because it
-        may have got another key.
+    async def _on_latest_versions(self, outcome: GatherResult, page: Fetched, part: Part) -> GatherResult:
+        """Locks the rows that `outcome` changes, and evaluates the page again with their latest versions.
+
+        All other rows stay as in the snapshot, so one that has failed the filter there is neither locked nor changed.
+        A volatile filter may still choose further rows, which are then treated likewise. Raises `concurrent_update`
+        if a row is gone, because it may have got another key.
         """
         execution = self._execution
+        reads = execution.reads
         table = execution.plan.tables[execution.plan.scans[0].table].table
         context = msgspec.structs.replace(execution.context, writes=True, row_mode=LockMode.NX)
-        parts = await execution.reads.compute(RereadRows(context, table, page.packed))
-        (latest,) = await execution.reads.fetch([ReadPlan(context, table, parts, "by key")])
-        if sum([batch.row_count for batch in latest.batches]) < sum([batch.row_count for batch in page.batches]):
-            raise concurrent_update()
-        return latest
+        while True:
+            parts = await reads.compute(RereadRows(context, table, page.packed, (), outcome.steps, is_written=True))
+            (latest,) = await reads.fetch([ReadPlan(context, table, parts, "by key")])
+            fragments = [fragment for of_shard in parts.values() for fragment in of_shard]
+            key_count = len({key for fragment in fragments for key in fragment.locked_keys(table.id)})
+            if sum([batch.row_count for batch in latest.batches]) < key_count:
+                raise concurrent_update()
+            if not await reads.compute(NewRows(table, page.packed, latest.packed)):
+                return outcome
+            page = Fetched(page.batches + latest.batches)  # the later version of a row counts
+            outcome = await self._evaluation({0: page}, part).run()
 
     async def _for_page(self, page: ResultPage, in_files: bool) -> GatherResult:
         """Runs a SELECT for smaller and smaller pages of its result, until one fits."""

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from nodes.sql.binding import MAX_LOCKED_KEYS
+from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator
 from nodes.sql.gather import changes, indexes, ordered_ranges, read_fragments, reads, rows, scan_order
 from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.ordered_ranges import Window
@@ -246,7 +246,11 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
-    """Computes the fragments that read these rows again by their keys, with the columns of the `projection`."""
+    """Computes the fragments that read these rows again by their keys, with the columns of the `projection`.
+
+    If it has the encoded `steps` of a write, it reads only the rows that these change, or with `is_written` False only
+    the others.
+    """
 
     result_type: ClassVar[Any] = FragmentsByShard
 
@@ -254,14 +258,25 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
     table: TableDef
     packed: PackedRows
     projection: tuple[int, ...] = ()
+    steps: list[msgspec.Raw] = []
+    is_written: bool = False
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.packed))
+        return sum(map(len, self.packed)) + sum(map(len, self.steps))
 
     def run(self, _: object = None) -> FragmentsByShard:
         keys = [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
+        if self.steps or self.is_written:
+            written = self._written_keys()
+            path_of = KeyLocator(self.table, self.table.primary_key, len(self.table.primary_key)).path
+            keys = [key for key in keys if (path_of(key)[-1] in written) == self.is_written]
         return read_fragments.in_locked_groups(self.context, self.table, keys, RowFilter(projection=self.projection))
+
+    def _written_keys(self) -> set[bytes]:
+        steps = [msgspec.msgpack.decode(step, type=FragmentsByShard) for step in self.steps]
+        fragments = [fragment for step in steps for part in step.values() for fragment in part]
+        return {key for fragment in fragments for key in fragment.locked_keys(self.table.id)}
 
 
 class NewRows(msgspec.Struct, array_like=True, tag="new"):
