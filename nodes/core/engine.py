@@ -105,7 +105,7 @@ class SpillInfo:
     """Describes the uncommitted writes that one transaction has moved into the store.
 
     It has `count` spills that are neither committed, undone nor discarded. They change only these `tables`. The spills
-    whose numbers are in `ddl` are schema changes. `rows` has the table and the timestamp of each other one, by number.
+    whose numbers are in `ddl` are schema changes. `rows` has the table of each other one, by number.
     """
 
     __slots__ = ("count", "ddl", "rows", "tables")
@@ -114,7 +114,7 @@ class SpillInfo:
         self.count = count
         self.tables: set[int] = set()
         self.ddl: set[int] = set()
-        self.rows: dict[int, tuple[int, int]] = {}
+        self.rows: dict[int, int] = {}
 
 
 class LockFile(Protocol):
@@ -438,18 +438,20 @@ class Engine(Store, Evaluator, Protocol):
         until they are purged, and no snapshot ever sees them.
         """
 
-    def purge_spill(self, table: int, ts: int) -> None:
-        """Purges all keys of the discarded spill at `ts`, which is then gone."""
+    def purge_spill(self, table: int) -> None:
+        """Purges all keys of the table's oldest discarded spill, which is then gone."""
 
     def purge_rows(self, table: int, keys: Sequence[Sequence[Any]]) -> None:
         """Removes the discarded versions of these keys, and makes the versions before them current again."""
 
-    def discarded(self) -> list[tuple[int, int]]:
-        """Returns the table and the timestamp of each discarded spill, oldest first."""
+    def discarded(self) -> dict[int, int]:
+        """Returns the number of discarded spills in each table that has any."""
 
-    def discarded_keys(self, table: int, prefixes: Sequence[Sequence[Any]]) -> list[list[Any]] | None:
+    def discarded_keys(
+        self, table: int, prefixes: Sequence[Sequence[Any]], are_pointers: bool
+    ) -> list[list[Any]] | None:
         """Returns the keys under these prefixes that have discarded versions, or None if a prefix has too many rows to
-        search them.
+        search them. If they `are_pointers`, the table is an index, and each stands for the entries of one row.
         """
 
     def new_lock_file(self) -> LockFile:

@@ -24,7 +24,7 @@ from tests.sim.env.timeline import SECOND
 from tests.sim.family import Family
 from tests.sim.scripting import SqlTransaction, until
 from tests.support.tiers import long
-from txstore.errors import StoreError
+from txstore.errors import ConstraintViolation, StoreError
 from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation
@@ -52,7 +52,11 @@ class Bulk(Family):
         return [machine for machine in machines if isinstance(machine, Shard) and machine.leadership is not None]
 
     def discarded(self) -> int:
-        return sum(len(leader.state.engine.discarded()) for leader in self.leaders())
+        return sum(sum(leader.state.engine.discarded().values()) for leader in self.leaders())
+
+    def purge(self) -> None:
+        with patch.object(Purger, "tick", PURGER_TICK):
+            until(self.simulation, lambda: not self.discarded())
 
     def locks_in_memory(self) -> int:
         return max(leader.leadership.participant.locks.count_locked() for leader in self.leaders())
@@ -88,7 +92,7 @@ class Bulk(Family):
 
 @contextmanager
 def bulk(purges: bool = False) -> Iterator[Bulk]:
-    """Unless it `purges`, discarded rows stay until a statement needs them gone."""
+    """Unless it `purges`, discarded rows stay until a statement writes their keys."""
     stage = Bulk()
     with (
         closing(stage.simulation.cluster),
@@ -181,17 +185,58 @@ def test_a_rolled_back_migration_frees_its_table_before_its_rows_are_purged() ->
         assert stage.rows("SELECT count(*), count(fresh), sum(id - n) FROM big") == [[ROWS, 0, 7]]
 
 
-def test_a_new_constraint_waits_for_the_purge_and_a_drop_does_not() -> None:
+def test_schema_changes_judge_the_rows_that_a_purge_will_restore_and_do_not_wait_for_it() -> None:
+    with bulk() as stage:
+        before = stage.rows(CONTENTS)
+        stage.has_done("UPDATE big SET n = n + 1000, code = NULL").call(TxnOp.ROLLBACK)
+        assert isinstance(stage.query("ALTER TABLE big ADD CHECK (n > 100)"), ConstraintViolation)
+        stage.rows("ALTER TABLE big ADD CHECK (n < 1000), ALTER code SET NOT NULL, ADD CHECK (n > 100) NOT VALID")
+        assert stage.rows("UPDATE big SET n = 101 WHERE id = 7 RETURNING code") == [[7]]
+        assert stage.discarded() > 20
+        stage.purge()
+        before[6][2] = 101
+        assert stage.rows(CONTENTS) == before
+
+
+@pytest.mark.parametrize("sql", ["DROP TABLE big", "TRUNCATE big"])
+def test_a_table_is_dropped_or_emptied_before_its_purge(sql: str) -> None:
     with bulk() as stage:
         stage.has_done("DELETE FROM big").call(TxnOp.ROLLBACK)
-        stage.rows("ALTER TABLE big ADD CHECK (n > 100) NOT VALID")
-        assert stage.rows("UPDATE big SET n = 101 WHERE id = 7 RETURNING code") == [[7]]
-        assert stage.rows("SELECT count(*) FROM big") == [[ROWS]]
-        stage.has_done("DELETE FROM big").call(TxnOp.ROLLBACK)
-        stage.rows("DROP TABLE big")
+        stage.rows(sql)
         assert stage.discarded() > 20
-        with patch.object(Purger, "tick", PURGER_TICK):
-            until(stage.simulation, lambda: not stage.discarded())
+        stage.purge()
+        stage.rows("CREATE TABLE IF NOT EXISTS big ()")
+        assert stage.rows("SELECT count(*) FROM big") == [[0]]
+
+
+def test_a_serializable_write_searches_a_table_before_its_purge() -> None:
+    with bulk() as stage:
+        stage.rows("CREATE TABLE plain (id INT PRIMARY KEY, n INT)")
+        stage.rows("INSERT INTO plain SELECT id, n FROM big")
+        txn = stage.has_done("UPDATE plain SET n = n + 1")
+        txn.rows("SELECT count(*) FROM plain")
+        txn.call(TxnOp.ROLLBACK)
+        until(stage.simulation, stage.discarded)
+        (txn,) = stage.transactions(1, Isolation.SERIALIZABLE)
+        assert txn.rows("UPDATE plain SET n = 0 WHERE n = 7 RETURNING id") == [[7]]
+        txn.commit()
+        assert stage.rows("DELETE FROM plain WHERE n = 9 RETURNING id") == [[9]]
+        assert stage.discarded() > 20
+        stage.purge()
+        assert stage.rows("SELECT count(*), sum(id - n) FROM plain") == [[ROWS - 1, 7]]
+
+
+def test_an_index_on_a_function_is_written_before_its_purge() -> None:
+    with bulk() as stage:
+        stage.rows("CREATE FUNCTION twice(n INT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 2 * n; END'")
+        stage.rows("CREATE UNIQUE INDEX ON big (twice(n))")
+        stage.has_done("UPDATE big SET n = -n").call(TxnOp.ROLLBACK)
+        assert stage.tries("UPDATE big SET n = 1000 WHERE id = 7 RETURNING code") == [[7]]
+        assert stage.tries("DELETE FROM big WHERE id = 8 RETURNING n") == [[8]]
+        assert stage.discarded() > 20
+        stage.purge()
+        for id, (n, outcome) in enumerate([(7, []), (8, []), (-7, []), (9, "23505"), (1000, "23505")], 900):
+            assert stage.tries(f"INSERT INTO big (id, n) VALUES ({id}, {n})") == outcome
 
 
 def test_a_large_new_table_is_purged_before_a_rollback_drops_it() -> None:

@@ -105,7 +105,7 @@ class Spill(msgspec.Struct, array_like=True, tag=50):
 
 
 class UndoSpill(msgspec.Struct, array_like=True, tag=51):
-    """Undoes the transaction's newest spill, which has this `number`."""
+    """Undoes the transaction's newest spill, which has this `number`. One of rows is discarded, and purged at once."""
 
     txn: bytes
     number: int
@@ -121,10 +121,9 @@ class DiscardSpills(msgspec.Struct, array_like=True, tag=53):
 
 
 class PurgeSpill(msgspec.Struct, array_like=True, tag=54):
-    """Removes what is left of the discarded spill at `ts` (participant/purging.py)."""
+    """Removes what is left of the table's oldest discarded spill (participant/purging.py)."""
 
     table: int
-    ts: int
 
 
 class PurgeRows(msgspec.Struct, array_like=True, tag=55):

@@ -47,9 +47,8 @@ class ChildEngine(SqliteEngine):
         # This takes all images, because undoing even an empty part needs the table to exist in SQLite.
         self._step(lambda: self._tables.before_install(images))
         own = self._own(images)
-        layout = self._tables.layouts[images[0].table]
         super().install(own, ts)
-        self._hide(layout, txn, number, own, ts)
+        self._hide(images[0].table, txn, number, own, ts)
 
     def _own(self, images: Sequence[Image]) -> list[Image]:
         """Returns the row images (images.py) as this child must install them. It leaves out those of the other child's

@@ -15,7 +15,7 @@ import msgspec
 from nodes.core.engine import Digest, TableRange
 from nodes.sql.binding import version_conditions
 from nodes.storage.sqlite.connection import SqliteConnection
-from nodes.storage.sqlite.visibility import begin_snapshot, spills_after
+from nodes.storage.sqlite.visibility import Snapshot, spills_after
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.quoting import quote
 
@@ -48,14 +48,14 @@ def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int)
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
         key_width = len(table.keys)
-        floor = begin_snapshot(connection, [spills_after(connection, table.table, ts)], ts)
-        for row in connection.execute(_rows_of(table), (floor, PART_ROWS - row_count, *table.after)):
-            encoded = _encode((table.table, row))
-            hasher.update(encoded)
-            row_count = row_count + 1
-            size = size + len(encoded)
-            if row_count >= PART_ROWS or size >= PART_BYTES:
-                return Digest(hasher.digest(), index, tuple(row[:key_width]))
+        with Snapshot(connection, [spills_after(connection, table.table, ts)], ts) as floor:
+            for row in connection.execute(_rows_of(table), (floor, PART_ROWS - row_count, *table.after)):
+                encoded = _encode((table.table, row))
+                hasher.update(encoded)
+                row_count = row_count + 1
+                size = size + len(encoded)
+                if row_count >= PART_ROWS or size >= PART_BYTES:
+                    return Digest(hasher.digest(), index, tuple(row[:key_width]))
     return Digest(hasher.digest(), len(tables))
 
 

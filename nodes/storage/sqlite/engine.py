@@ -21,7 +21,7 @@ rolling back to a lasting savepoint rewrites every page changed since its creati
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -47,7 +47,7 @@ from nodes.storage.sqlite.errors import (
 )
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
-from nodes.storage.sqlite.layout import COMMITTED, Layout
+from nodes.storage.sqlite.layout import COMMITTED
 from nodes.storage.sqlite.lock_file import SqliteLockFile
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
@@ -268,19 +268,16 @@ class SqliteEngine(SqliteStore):
     # -- spills
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
         self.install(images, ts)
-        layout = self._tables.layouts[images[0].table]
-        self._hide(layout, txn, number, images, ts)
+        self._hide(images[0].table, txn, number, images, ts)
 
-    def _hide(self, layout: Layout, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
-        """Records a spill that was just installed. The cache stays, because loading it takes longer with each spill."""
-        cached = self._hidden
-        self._step(lambda: spills.hide(self._main, layout, txn, number, images, ts))
-        self._hidden = cached
-        if layout.table.id in cached:
-            cached[layout.table.id].add(txn, ts)
+    def _hide(self, table: int, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
+        """Records a spill that was just installed."""
+        self._step(lambda: spills.hide(self._main, self._tables.layouts[table], txn, number, images, ts))
+        if table in self._hidden:
+            self._hidden[table].add(txn, ts)
 
     def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
-        self.define(change, UNCOMMITTED)
+        self.define(change, UNCOMMITTED)  # this also clears the cached spills
         self._step(lambda: spills.hide_ddl(self._main, txn, number, change, ts))
 
     def undo_spill(self, txn: bytes, number: int) -> None:
@@ -288,54 +285,52 @@ class SqliteEngine(SqliteStore):
             ddl = spills.undo(self._main, self._tables.layouts, txn, number)
             self._tables.undo(ddl.tables, ddl.written)
 
+        self._hidden.clear()
         self._step(undo)
 
     def discard_spills(self, txn: bytes, kept: int) -> None:
+        self._hidden.clear()
         self._step(lambda: spills.discard(self._main, txn, kept))
 
-    def purge_spill(self, table: int, ts: int) -> None:
-        discarded = self._discarded_in(table)
-        self._step(lambda: spills.purge(self._main, table, self._tables.kept_layout(table), ts, discarded))
+    def purge_spill(self, table: int) -> None:
+        hidden = self._spills_in(table)
+        ts = min(hidden.discarded)
+        self._step(lambda: spills.purge(self._main, table, self._tables.kept_layout(table), ts, hidden.discarded))
+        hidden.remove(ts)
 
     def purge_rows(self, table: int, keys: Sequence[Sequence[Any]]) -> None:
-        layout = self._tables.kept_layout(table)
-        discarded = self._discarded_in(table)
-        if layout is not None and discarded:
-            try:
-                spills.purge_keys(self._main, layout, keys, discarded)
-            except apsw.Error as error:
-                raise self._fail(error) from error
+        if (layout := self._tables.kept_layout(table)) is not None:
+            self._step(partial(spills.purge_keys, self._main, layout, keys, self._spills_in(table).discarded))
 
-    def discarded(self) -> list[tuple[int, int]]:
+    def discarded(self) -> dict[int, int]:
         return spills.discarded(self._main)
 
-    def discarded_keys(self, table: int, prefixes: Sequence[Sequence[Any]]) -> list[list[Any]] | None:
-        discarded = self._discarded_in(table)
+    def discarded_keys(
+        self, table: int, prefixes: Sequence[Sequence[Any]], are_pointers: bool
+    ) -> list[list[Any]] | None:
+        search = spills.discarded_entries if are_pointers else spills.discarded_keys
+        discarded = self._spills_in(table).discarded
         keys: list[list[Any]] = []
-        for prefix in prefixes if discarded else ():
-            under = spills.discarded_keys(self._main, self._tables.layouts[table].table, prefix, discarded)
+        for prefix in prefixes:
+            under = search(self._main, self._tables.layouts[table].table, prefix, discarded)
             if under is None:
                 return None
             keys += under
         return keys
 
-    def _discarded_in(self, table: int) -> Container[int]:
-        """Returns the timestamps of the table's discarded spills."""
-        return {ts for ts, interval in self._spills_in(table).by_ts.items() if interval.txn == spills.DISCARDED}
-
     def new_lock_file(self) -> LockFile:
         return SqliteLockFile()
 
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
+        self._hidden.clear()
         self._step(lambda: self._tables.publish(spills.publish_spills(self._main, txn, commit_ts), commit_ts))
 
     def spilled(self) -> dict[bytes, SpillInfo]:
         return spills.spilled(self._main)
 
-    def _step(self, step: Callable[[], None]) -> None:
-        """Runs an operation on spills within the open local transaction, and drops the cached spills."""
+    def _step(self, step: Callable[[], object]) -> None:
+        """Runs an operation on spills within the open local transaction. The caller sees to the cached spills."""
         assert self._applying, "spills are written between begin and commit"
-        self._hidden = {}
         try:
             step()
         except (apsw.Error, ReplicaStopped) as error:
@@ -366,10 +361,12 @@ class SqliteEngine(SqliteStore):
         """Deletes expired history, and after that the expired records of spills and of reinserts. Returns True if more
         may remain.
         """
-        self._hidden.clear()
         try:
             horizon = self._watermarks.horizon
-            if self._tables.collect_garbage(horizon, limit) or spills.collect_garbage(self._main, horizon):
+            if self._tables.collect_garbage(horizon, limit):
+                return True
+            self._hidden.clear()
+            if spills.collect_garbage(self._main, horizon):
                 return True
             # The records of a spill are older than its commit.
             return reinserts.collect_garbage(self._main, spills.before_all_hidden(self._main, horizon))
@@ -465,7 +462,9 @@ class SqliteEngine(SqliteStore):
         if not fragment.sql:
             return ShardRows([], 0)
         if fragment.reader:
-            fragment = visibility.with_floor(self._main, fragment, self._spills_in(fragment.tables[0][0]))
+            hidden = [self._spills_in(fragment.tables[0][0])]
+            with visibility.Snapshot(self._main, hidden, fragment.read_ts, fragment.reader) as floor:
+                return self._run(visibility.with_floor(fragment, floor), budget_ms)
         scanned = 0
         changes_before = self._main.db.total_changes() if fragment.batch else 0
         try:
@@ -519,8 +518,8 @@ class SqliteEngine(SqliteStore):
             if self._has_plain_rows(fragment, ts):
                 # The query takes a timestamp for each table after the statement's own parameters.
                 hidden = [self._spills_in(table) for table, _ in fragment.tables]
-                floor = visibility.begin_snapshot(self._main, hidden, ts)
-                return _read_rows(self._main, fragment, fragment.params + [floor] * len(hidden), budget_ms)
+                with visibility.Snapshot(self._main, hidden, ts) as floor:
+                    return _read_rows(self._main, fragment, fragment.params + [floor] * len(hidden), budget_ms)
             self._roll_back()  # ends the evaluations' transaction
             return read_at(self._main, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
@@ -577,10 +576,10 @@ def read_at(
             )
             raise SnapshotTooOld(message, statement=fragment.statement)
         hidden = [visibility.spills_after(connection, table, ts) for table, _ in fragment.tables]
-        params = fragment.params + [visibility.begin_snapshot(connection, hidden, ts)] * len(hidden)
         all_exist = all(exists(table) for table, _ in fragment.tables)
         source = connection if all_exist else connection_for(fragment, connection)
-        return _read_rows(source, fragment, params, budget_ms)
+        with visibility.Snapshot(connection, hidden, ts) as floor:
+            return _read_rows(source, fragment, fragment.params + [floor] * len(hidden), budget_ms)
     finally:
         if connection.db.in_transaction:
             connection.execute("COMMIT")

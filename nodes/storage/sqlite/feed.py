@@ -16,13 +16,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from nodes.sql.binding import IS_SEEN, version_conditions
+from nodes.sql.binding import version_conditions
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.fragments import FeedPart, FeedScan
 from nodes.sql.time_budget import MAX_COPIED_ON_LOOP, BudgetExceeded
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import COMMITTED
-from nodes.storage.sqlite.visibility import Interval, begin_snapshot, spills_after, timestamps_sql
+from nodes.storage.sqlite.visibility import Interval, Snapshot, spills_after, timestamps_sql
 
 ChangedKey = tuple[int, int, list[Any]]
 """Holds the timestamp before a change, its commit timestamp, and its key."""
@@ -42,16 +42,14 @@ class ChangeScanner:
         self._keys = ", ".join(scan.keys)
         self._history = f"{scan.table}__history"
         columns = ", ".join(["_ts", *scan.columns])
-        has_key = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(scan.keys, 2)])
+        has_key = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(scan.keys, 3)])
         self.spills = spills_after(connection, table, scan.ts)
-        has_begun = f"_ts <= ?1 AND {IS_SEEN}(_ts)" if self.spills.by_ts else "_ts <= ?1"
-        lasts = f"NOT {IS_SEEN}(_end)" if self.spills.by_ts else "_end > ?1"
-        newest = (
-            f"SELECT _end, {columns} FROM {self._history} WHERE {has_key} AND {has_begun} ORDER BY _ts DESC LIMIT 1"
-        )
-        current = f"SELECT {columns} FROM {scan.table} WHERE {has_key} AND {has_begun}"
-        # This query takes a timestamp and a key, and returns the version that a snapshot at that timestamp sees.
-        self._version = f"{current} UNION ALL SELECT {columns} FROM ({newest}) WHERE {lasts}"
+        has_begun, was_current = version_conditions("?1")
+        begun = f"{has_key} AND _ts <= ?2 AND {has_begun}"  # the timestamp lets SQLite skip the later versions
+        newest = f"SELECT _end, {columns} FROM {self._history} WHERE {begun} ORDER BY _ts DESC LIMIT 1"
+        current = f"SELECT {columns} FROM {scan.table} WHERE {begun}"
+        # This query takes the floor and the timestamp of a snapshot, and a key. It returns the version that is seen.
+        self._version = f"{current} UNION ALL SELECT {columns} FROM ({newest}) WHERE {was_current}"
 
     def read(self, ts: int) -> tuple[list[list[Any]], int]:
         """Returns the first changes up to `ts`, each as [commit timestamp, key, before, after, bytes], and the commit
@@ -113,7 +111,6 @@ class ChangeScanner:
         scan = self._scan
         keys = self._keys
         commit_ts = ts if scan.part == FeedPart.FIRST_ROWS else ts + 1
-        floor = begin_snapshot(self._connection, [self.spills], ts)
         is_current, was_current = version_conditions("?1")
         after_cursor = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
         # The `+` keeps SQLite from using the index on `_end`, so that it reads in key order.
@@ -122,7 +119,9 @@ class ChangeScanner:
             f"SELECT {keys} FROM {self._history} WHERE ?2 AND +{was_current}{after_cursor}",
         ]
         if scan.ts < commit_ts:
-            for row in self._first(queries, len(scan.keys), [floor, True, *scan.key]):
+            with Snapshot(self._connection, [self.spills], ts) as floor:
+                rows = self._first(queries, len(scan.keys), [floor, True, *scan.key])
+            for row in rows:
                 yield ts, commit_ts, list(row)
 
     def _changed(self, ts: int) -> Iterator[ChangedKey]:
@@ -195,8 +194,8 @@ class ChangeScanner:
 
     def _row_at(self, ts: int, key: list[Any]) -> list[Any] | None:
         """Returns the row with this key as of `ts`, or None if there was none."""
-        begin_snapshot(self._connection, [self.spills], ts)
-        rows = self._connection.read_within_budget(self._version, [ts, *key])
+        with Snapshot(self._connection, [self.spills], ts) as floor:
+            rows = self._connection.read_within_budget(self._version, [floor, ts, *key])
         return list(rows[0][1:]) if rows else None  # without `_ts`
 
 

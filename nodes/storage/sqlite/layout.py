@@ -88,7 +88,7 @@ class Layout:
         elif table.is_inverted:  # a search finds the entries of its own transaction in this way
             self.create_indexes.append(ts_index)
         elif table.is_searched_by_pointer:
-            self.create_indexes.append(pointer_index_sql(table))
+            self.create_indexes += pointer_indexes_sql(table)
         self.postings = Postings(table) if table.is_inverted else None
         self._build_statements()
 
@@ -222,10 +222,15 @@ class Layout:
         return ", ".join(self.table.columns[position].sql for position in self.table.primary_key)
 
 
-def pointer_index_sql(index: TableDef) -> str:
-    """Returns the statement that lets a shard find the entry of a row, unless it can do so already."""
+def pointer_indexes_sql(index: TableDef) -> list[str]:
+    """Returns the statements that let a shard find the entry of a row, unless it can do so already. After a rollback,
+    that entry may be in the history (spills.py).
+    """
     columns = ", ".join([column.sql for column in pointer_columns(index)])
-    return f"CREATE INDEX IF NOT EXISTS {quote(f'{index.physical}__pointers')} ON {quote(index.physical)} ({columns})"
+    return [
+        f"CREATE INDEX IF NOT EXISTS {quote(f'{name}__pointers')} ON {quote(name)} ({columns})"
+        for name in (index.physical, f"{index.physical}__history")
+    ]
 
 
 def _checked_once(expression: str) -> str:

@@ -28,7 +28,7 @@ from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.store import SqliteStore
-from nodes.storage.sqlite.visibility import begin_snapshot, spills_after
+from nodes.storage.sqlite.visibility import Snapshot, spills_after
 from txstore.errors import StoreDamaged
 
 # This is the reason in the abort record of each undone commit.
@@ -165,18 +165,18 @@ def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized
         if postings is not None:
             postings.drop(connection.db)
         return
-    floor = begin_snapshot(connection, [spills_after(connection, table.id, ts)], ts)
     has_begun, was_current = version_conditions("?1")
     columns = ", ".join([column.sql for column in earlier.columns])
     # The versions that began later are deleted, and those that ended later become current again.
-    connection.execute(f"DELETE FROM {current} WHERE NOT {has_begun}", (floor,))
-    connection.execute(f"DELETE FROM {history} WHERE NOT {has_begun}", (floor,))
-    if Layout(earlier).create != Layout(table).create:
-        _copy_into(connection, Layout(earlier), columns)
-    connection.execute(
-        f"INSERT INTO {current} (_ts, {columns}) SELECT _ts, {columns} FROM {history} WHERE {was_current}", (floor,)
-    )
-    connection.execute(f"DELETE FROM {history} WHERE {was_current}", (floor,))
+    with Snapshot(connection, [spills_after(connection, table.id, ts)], ts) as floor:
+        connection.execute(f"DELETE FROM {current} WHERE NOT {has_begun}", (floor,))
+        connection.execute(f"DELETE FROM {history} WHERE NOT {has_begun}", (floor,))
+        if Layout(earlier).create != Layout(table).create:
+            _copy_into(connection, Layout(earlier), columns)
+        connection.execute(
+            f"INSERT INTO {current} (_ts, {columns}) SELECT _ts, {columns} FROM {history} WHERE {was_current}", (floor,)
+        )
+        connection.execute(f"DELETE FROM {history} WHERE {was_current}", (floor,))
     if postings is not None:
         postings.rebuild(connection.db)
 

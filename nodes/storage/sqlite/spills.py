@@ -25,15 +25,15 @@ import apsw
 import msgspec
 
 from nodes.core.engine import SpillInfo
+from nodes.sql.gather.indexes import pointer_columns
 from nodes.sql.images import Image
 from nodes.sql.schema import UNCOMMITTED, Change, TableDef, entry_id
 from nodes.storage.sqlite import reinserts
 from nodes.storage.sqlite.connection import IS_UNDONE, SqliteConnection
 from nodes.storage.sqlite.layout import Layout
-from nodes.storage.sqlite.visibility import has_tables, versions_sql
+from nodes.storage.sqlite.visibility import DISCARDED, discarded_in, has_tables, versions_sql
 from txstore.errors import ReplicaStopped
 
-DISCARDED = b""  # as a transaction's id, it owns the spills that were rolled back
 MAX_SEARCHED_VERSIONS = 1_000  # `discarded_keys` looks at no more under one prefix, because it runs on the event loop
 _DDL = 0  # as the `table_id` of a spill, it marks a schema change
 GC_BATCH_SPILLS = 20  # `collect_garbage` deletes this many spills at a time, each with hundreds of keys
@@ -85,20 +85,18 @@ def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
     for txn, table, count in connection.read(_OPEN_TABLES, (UNCOMMITTED,)) if has_tables(connection) else ():
         spills_by_txn.setdefault(txn, SpillInfo(count)).tables.add(table)
     for txn, info in spills_by_txn.items():
-        for number, table, ts in connection.read(
-            "SELECT number, table_id, ts FROM engine_spills WHERE txn = ?", (txn,)
-        ):
+        for number, table in connection.read("SELECT number, table_id FROM engine_spills WHERE txn = ?", (txn,)):
             if table == _DDL:
                 info.ddl.add(number)
             else:
-                info.rows[number] = table, ts
+                info.rows[number] = table
     return spills_by_txn
 
 
-def discarded(connection: SqliteConnection) -> list[tuple[int, int]]:
-    """Returns the table and the timestamp of each discarded spill, oldest first."""
-    sql = "SELECT table_id, ts FROM engine_spills WHERE txn = ? ORDER BY number"
-    return connection.read(sql, (DISCARDED,)) if has_tables(connection) else []
+def discarded(connection: SqliteConnection) -> dict[int, int]:
+    """Returns the number of discarded spills in each table that has any."""
+    sql = "SELECT table_id, count(*) FROM engine_spills WHERE txn = ? GROUP BY 1"
+    return dict(connection.read(sql, (DISCARDED,))) if has_tables(connection) else {}
 
 
 def hidden_tables(connection: SqliteConnection) -> list[tuple[bytes, int]]:
@@ -150,27 +148,25 @@ def publish_spills(connection: SqliteConnection, txn: bytes, commit_ts: int) -> 
 
 
 def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes, number: int) -> SpilledDdl:
-    """Undoes the transaction's newest spill, which has this `number`.
+    """Undoes the transaction's newest spill, which has this `number`. One of rows is discarded, and purged at once.
 
     Returns the schema change that the caller must undo, which is empty for a spill of rows. Raises ReplicaStopped
     unless the store has the rows that the spill wrote.
     """
-    sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING table_id, ts, keys"
-    records = list(connection.execute(sql, (txn, number)))
+    this_spill = "FROM engine_spills WHERE txn = ? AND number = ?"
+    records = list(connection.execute(f"SELECT table_id, ts, keys {this_spill}", (txn, number)))
     if not records:
         raise ReplicaStopped(f"{txn.hex()} has no spill {number}")
     ((table, ts, record),) = records
-    # The intervals that this spill has opened go with it.
-    connection.execute("DELETE FROM engine_hidden WHERE txn = ? AND begin = ?", (txn, ts))
     if table == _DDL:
+        connection.execute(f"DELETE {this_spill}", (txn, number))
+        # The intervals that this spill has opened go with it.
+        connection.execute("DELETE FROM engine_hidden WHERE txn = ? AND begin = ?", (txn, ts))
         return msgspec.msgpack.decode(record, type=SpilledDdl)
-    layout = layouts[table]
-    written = msgspec.msgpack.decode(record)
-    undone = {ts, *[discarded_ts for _, discarded_ts in discarded(connection)]}
-    removed, restored = purge_keys(connection, layout, _changed_keys(connection, layout, ts, written), undone)
-    if removed < len(written):
-        raise ReplicaStopped(f"table {layout.table.name} lacks rows of spill {number} of {txn.hex()}")
-    reinserts.forget_spill(connection, table, ts)
+    _pass_to_discarded(connection, txn, number - 1)
+    removed, restored = purge(connection, table, layouts[table], ts, discarded_in(connection, table).discarded)
+    if removed < len(msgspec.msgpack.decode(record)):
+        raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
     if restored:
         _mark_written(connection, txn, table)
     return SpilledDdl([])
@@ -178,29 +174,39 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
 
 def discard(connection: SqliteConnection, txn: bytes, kept: int) -> None:
     """Discards the transaction's spills after the first `kept`. None of them may be a schema change."""
+    for table in _pass_to_discarded(connection, txn, kept):
+        _mark_written(connection, txn, table)  # its schema changes may be undone before these rows
+
+
+def _pass_to_discarded(connection: SqliteConnection, txn: bytes, kept: int) -> list[int]:
+    """Gives the transaction's spills after the first `kept` to DISCARDED, and returns their tables."""
     first_spills: dict[int, int] = {}
     for table, ts in list(connection.execute(_DISCARD, (txn, kept))):
         first_spills[table] = min(ts, first_spills.get(table, ts))
     for table, ts in first_spills.items():
         connection.execute("DELETE FROM engine_hidden WHERE table_id = ? AND txn = ? AND begin = ?", (table, txn, ts))
         connection.execute(_HIDE_DISCARDED, (table, ts, UNCOMMITTED))
-        _mark_written(connection, txn, table)  # its schema changes may be undone before these rows
+    return list(first_spills)
 
 
-def purge(connection: SqliteConnection, table: int, layout: Layout | None, ts: int, undone: Container[int]) -> None:
+def purge(
+    connection: SqliteConnection, table: int, layout: Layout | None, ts: int, undone: Container[int]
+) -> tuple[int, int]:
     """Purges all keys of the discarded spill at `ts`, and forgets it. `undone` has the timestamps of all such spills.
 
-    The table has no `layout` if it is gone.
+    The table has no `layout` if it is gone. Returns the counts of `purge_keys`.
     """
+    counts = 0, 0
     sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING keys"
     for (record,) in list(connection.execute(sql, (DISCARDED, ts))):
         if layout is not None:
             keys = _changed_keys(connection, layout, ts, msgspec.msgpack.decode(record))
-            purge_keys(connection, layout, keys, undone)
+            counts = purge_keys(connection, layout, keys, undone)
     reinserts.forget_spill(connection, table, ts)
     connection.execute("DELETE FROM engine_hidden WHERE table_id = ? AND txn = ?", (table, DISCARDED))
     for (first_ts,) in list(connection.execute(_FIRST_DISCARDED, (table,))):
         connection.execute(_HIDE_DISCARDED, (table, first_ts, UNCOMMITTED))
+    return counts
 
 
 def _changed_keys(connection: SqliteConnection, layout: Layout, ts: int, written: list[Any]) -> list[Any]:
@@ -263,6 +269,18 @@ def discarded_keys(
         return None
     keys = {version[2:]: None for version in versions if version[0] in undone or version[1] in undone}
     return [list(key) for key in keys]
+
+
+def discarded_entries(
+    connection: SqliteConnection, index: TableDef, pointer: Sequence[Any], undone: Container[int]
+) -> list[list[Any]]:
+    """Works like `discarded_keys` for the entries of an index that point to one row."""
+    keys = ", ".join([index.columns[position].sql for position in index.primary_key])
+    points = " AND ".join([f"{column.sql} = ?{number}" for number, column in enumerate(pointer_columns(index), 1)])
+    current = f"SELECT _ts, {keys} FROM {index.physical} WHERE {points}"
+    ended = f"SELECT _end, {keys} FROM {index.physical}__history WHERE {points}"
+    versions = connection.read(f"{current} UNION ALL {ended}", pointer)
+    return [list(key) for key in {version[1:]: None for version in versions if version[0] in undone}]
 
 
 def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:

@@ -37,7 +37,7 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.images import Image
 from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.storage.sqlite.connection import SqliteConnection, open_file
-from nodes.storage.sqlite.layout import Layout, layout_of, pointer_index_sql
+from nodes.storage.sqlite.layout import Layout, layout_of, pointer_indexes_sql
 from nodes.storage.sqlite.visibility import intervals_after
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
@@ -116,7 +116,7 @@ class SqliteTables:
                 self._pruned_at[table] = -1
         for cached in self._tables.values():  # the versions before 0.6.0 have not made these
             if cached.is_materialized and cached.layout.table.is_searched_by_pointer:
-                execute(pointer_index_sql(cached.layout.table))
+                execute(";".join(pointer_indexes_sql(cached.layout.table)))
         if _has_replaced(self._connection):
             for table, definition in execute("SELECT table_id, definition FROM engine_replaced"):
                 self._note_name(table, msgspec.msgpack.decode(definition, type=TableDef).name)

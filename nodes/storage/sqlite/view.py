@@ -29,10 +29,12 @@ import msgspec
 
 from nodes.core.engine import Digest, Evaluation, TableRange
 from nodes.sql import sizes
+from nodes.sql.binding import snapshot_of
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.images import Image
 from nodes.sql.pushdown.expressions import last_parameter
-from nodes.sql.schema import Change, TableDef
+from nodes.sql.schema import UNCOMMITTED, Change, TableDef
+from nodes.sql.time_budget import length_of
 from nodes.sql.values import functions
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
@@ -48,7 +50,7 @@ from nodes.storage.sqlite.errors import (
 from nodes.storage.sqlite.images import PreUpdate, net_images, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.tables import catalog_at, try_definition
-from nodes.storage.sqlite.visibility import spills_after, with_floor
+from nodes.storage.sqlite.visibility import Snapshot, discarded_in, spills_after, with_floor
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -162,8 +164,9 @@ class StoreView:
         if fragment.reader:
             list(self._connection.execute(READS_SCHEMA))
             spills = spills_after(self._connection, fragment.tables[0][0], fragment.read_ts)
-            fragment = with_floor(self._connection, fragment, spills)
-        elif not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
+            with Snapshot(self._connection, [spills], fragment.read_ts, fragment.reader) as floor:
+                return self._run(with_floor(fragment, floor))
+        if not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
             return ShardRows([], 0)
         if fragment.batch:  # rare here: only large rows or slow checks make a batch exceed the event loop's budget
             singles = [msgspec.structs.replace(fragment, params=params, batch=[]) for params in fragment.batch]
@@ -404,16 +407,22 @@ class StoreView:
                 self._check_grown_rows(old, table)
 
     def _check_grown_rows(self, old: TableDef, table: TableDef) -> None:
-        """Raises TooLarge if the defaults of new columns make a stored row too big."""
+        """Raises TooLarge if the defaults of new columns make a stored row too big.
+
+        The change has locked the table, so its open spills are the transaction's own. The discarded ones do not count,
+        but the rows that their purge will restore do.
+        """
         added = [
             column.missing_value for column in table.columns[len(old.columns) :] if column.missing_value is not None
         ]
         if added:
-            wide = f"SELECT * FROM store.{old.physical} WHERE {sizes.bytes_sql(old.columns)} > {sizes.SAFE_BYTES}"
-            with closing(self._connection.db.execute(wide)) as rows:
+            wide = f"SELECT * FROM {snapshot_of(old, 1)} WHERE {sizes.bytes_sql(old.columns)} > ?2"
+            with (
+                Snapshot(self._connection, [discarded_in(self._connection, old.id)], UNCOMMITTED - 1) as floor,
+                closing(self._connection.db.execute(wide, (floor, sizes.SAFE_BYTES - length_of(added)))) as rows,
+            ):
                 for row in rows:
-                    # The first value is `_ts`.
-                    sizes.check_row([*row[1:], *added])
+                    sizes.check_row([*row, *added])
 
     def _layout(self, table: int) -> Layout:
         ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))

@@ -27,6 +27,7 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.schema import UNCOMMITTED, TableDef
 from nodes.storage.sqlite.connection import SqliteConnection
 
+DISCARDED = b""  # as a transaction's id, it owns the spills that were rolled back
 MAX_COMPARED_VERSIONS = 1_000  # `may_differ` looks at no more versions, because it runs on the event loop
 
 _INTERVALS = "SELECT txn, begin, end FROM engine_hidden WHERE table_id = ? AND end > ? ORDER BY end, txn"
@@ -43,16 +44,26 @@ class Interval(NamedTuple):
 
 class TableSpills:
     """Describes the spills in one table. `intervals` has those of their transactions, in the order of the commits, and
-    `by_ts` the interval of each spill.
+    `by_ts` the interval of each spill. `discarded` has the timestamps of those that wait for their purge.
     """
 
     def __init__(self) -> None:
         self.intervals: dict[bytes, Interval] = {}
         self.by_ts: dict[int, Interval] = {}
+        self.discarded: set[int] = set()
 
     def add(self, txn: bytes, ts: int) -> None:
-        """Notes a new spill."""
+        """Notes a spill, which is the first of its transaction unless that has an interval."""
         self.by_ts[ts] = self.intervals.setdefault(txn, Interval(txn, ts, UNCOMMITTED))
+        if txn == DISCARDED:
+            self.discarded.add(ts)
+
+    def remove(self, ts: int) -> None:
+        """Forgets a discarded spill. Their interval may then begin too early, which only lowers a floor."""
+        del self.by_ts[ts]
+        self.discarded.remove(ts)
+        if not self.discarded:
+            del self.intervals[DISCARDED]
 
     def counts_from(self, ts: int) -> int:
         """Returns the commit timestamp of the change that was installed at `ts`, or UNCOMMITTED."""
@@ -86,7 +97,16 @@ def spills_after(connection: SqliteConnection, table: int, ts: int) -> TableSpil
     for interval in intervals_after(connection, table, ts):
         spills.intervals[interval.txn] = interval
         for (spill_ts,) in connection.execute(_TIMESTAMPS, (interval.txn, table)):
-            spills.by_ts[spill_ts] = interval
+            spills.add(interval.txn, spill_ts)
+    return spills
+
+
+def discarded_in(connection: SqliteConnection, table: int) -> TableSpills:
+    """Returns only the table's discarded spills. Call it like `intervals_after`."""
+    spills = TableSpills()
+    if has_tables(connection):
+        for (ts,) in connection.execute(f"{_TIMESTAMPS} ORDER BY number", (DISCARDED, table)):
+            spills.add(DISCARDED, ts)
     return spills
 
 
@@ -96,44 +116,46 @@ def timestamps_sql(table: int, txn: bytes | None = None) -> str:
     return f"SELECT ts FROM engine_spills WHERE table_id = {table}{of_txn}"
 
 
-def begin_snapshot(
-    connection: SqliteConnection, tables: Sequence[TableSpills], ts: int, reader: bytes | None = None
-) -> int:
-    """Lets the connection's next queries read these tables as of `ts`, and returns the floor that they must get.
-
-    They also see the spills of the transaction `reader`.
+class Snapshot:
+    """Lets the connection's queries within a `with` block read these tables as of `ts`, and gives the block the floor
+    that they must get. They also see the spills of the transaction `reader`.
     """
-    floor = ts
-    connection.is_seen = None
-    for table in tables:
-        if table.intervals:
-            connection.is_seen = _Snapshot(tables, ts, reader).sees
-            floor = min(floor, table.floor(ts, reader))
-    return floor
+
+    __slots__ = ("_connection", "_reader", "_tables", "_ts")
+
+    def __init__(
+        self, connection: SqliteConnection, tables: Sequence[TableSpills], ts: int, reader: bytes | None = None
+    ) -> None:
+        self._connection = connection
+        self._tables = tables
+        self._ts = ts
+        self._reader = reader
+
+    def __enter__(self) -> int:
+        floor = self._ts
+        for table in self._tables:
+            if table.intervals:
+                self._connection.is_seen = self._sees
+                floor = min(floor, table.floor(self._ts, self._reader))
+        return floor
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self._connection.is_seen = None
+
+    def _sees(self, ts: int) -> bool:
+        """Returns whether it sees the change that was installed at `ts`."""
+        for table in self._tables:
+            if (interval := table.by_ts.get(ts)) is not None:
+                return interval.end <= self._ts or interval.txn == self._reader
+        return ts <= self._ts
 
 
-def with_floor(connection: SqliteConnection, fragment: Fragment, spills: TableSpills) -> Fragment:
-    """Begins the snapshot of a fragment that has a `reader`, and returns the fragment with its last parameter.
+def with_floor(fragment: Fragment, floor: int) -> Fragment:
+    """Returns a fragment that has a `reader` as an ordinary one, with its last parameter.
 
     Only the local transaction that reads the rows can know the floor, because further spills may arrive until then.
     """
-    floor = begin_snapshot(connection, [spills], fragment.read_ts, fragment.reader)
-    return replace(fragment, params=[*fragment.params, floor])
-
-
-class _Snapshot(NamedTuple):
-    """A snapshot of tables with spills, with the arguments of `begin_snapshot`."""
-
-    tables: Sequence[TableSpills]
-    ts: int
-    reader: bytes | None
-
-    def sees(self, ts: int) -> bool:
-        """Returns whether it sees the change that was installed at `ts`."""
-        for table in self.tables:
-            if (interval := table.by_ts.get(ts)) is not None:
-                return interval.end <= self.ts or interval.txn == self.reader
-        return ts <= self.ts
+    return replace(fragment, params=[*fragment.params, floor], reader=b"")
 
 
 def versions_sql(table: TableDef, depth: int, limit: int, with_keys: bool = False) -> str:

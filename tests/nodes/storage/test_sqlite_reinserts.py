@@ -66,16 +66,17 @@ def test_commits_between_the_spills_of_others_are_read_in_their_own_place() -> N
     engine.spill(b"txn", 2, [Image(2, [2], 21, [2, 7, None])], 23)
     engine.publish_spills(b"txn", 30)
     engine.commit()
-    for _ in range(2):
+    for is_purged in (False, True):
+        if is_purged:
+            engine.begin()
+            engine.purge_spill(2)
+            engine.commit()
         balances = [[row[1] for row in rows_at(engine, ts)] for ts in (20, 21, 29, 30)]
         assert balances == [[100, 100, 100], [100, 6, 100], [100, 6, 100], [5, 7, 100]]
         assert (reinserts_in(engine, 19, 29), reinserts_in(engine, 29, 30)) == ({2: True}, {1: False, 2: False})
         changed = [[engine.may_have_changed(2, [id], ts) for id in (1, 2, 3)] for ts in (29, 30)]
         assert changed == [[True, True, False], [False, False, False]]
-        engine.begin()
-        engine.purge_spill(2, 22)
-        engine.commit()
-    assert engine.discarded() == []
+    assert engine.discarded() == {}
 
 
 def test_an_old_store_does_not_know_about_its_earlier_commits(tmp_path: Path) -> None:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.engine import Evaluation
+from nodes.sql import sizes
 from nodes.sql.ddl.planner import catalog_fragments
 from nodes.sql.fragments import FeedPart, FeedScan, Fragment
 from nodes.sql.images import Image
-from nodes.sql.schema import SYSTEM_TABLE
+from nodes.sql.schema import SYSTEM_TABLE, ColumnDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
-from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, without_estimates, writes
+from tests.nodes.storage.bank import ACCOUNTS, ROWS_AT, apply, reads, rows_at, with_accounts, without_estimates, writes
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.support.embedded_postgres import Schema
 from tests.support.schema_changes import putting
@@ -25,6 +28,7 @@ pytestmark = pytest.mark.slow
 
 TABLES = 25
 TRANSACTIONS = 25
+WIDER = replace(ACCOUNTS, version=2, columns=(*ACCOUNTS.columns, ColumnDef("more", "INT", before=(5,))))
 
 
 class EngineAndView:
@@ -217,3 +221,26 @@ def test_a_later_commit_does_not_change_the_deletes_of_a_spilled_transaction(tmp
     apply(engine, [Image(2, [2], 20, None)], 40)
     assert engine.read(deletes, 30).rows == page
     engine.close()
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+@pytest.mark.parametrize(("committed", "spilled"), [("wide", "narrow"), ("wide", "gone"), ("narrow", "wide")])
+def test_a_new_default_must_fit_the_rows_that_no_rollback_has_taken_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, committed: str, spilled: str, is_discarded: bool
+) -> None:
+    """The spill is the altering transaction's own, or one that still waits for its purge."""
+    monkeypatch.setattr(sizes, "MAX_ROW_BYTES", 400)
+    monkeypatch.setattr(sizes, "SAFE_BYTES", 100)
+    rows = {"wide": [1, 100, "x" * 384], "narrow": [1, 100, "x"], "gone": None}
+    with closing(with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))) as engine:
+        apply(engine, [Image(2, [1], 10, rows[committed])], 15)
+        engine.begin()
+        engine.spill(b"txn", 1, [Image(2, [1], 15, rows[spilled])], 20)
+        if is_discarded:
+            engine.discard_spills(b"txn", 0)
+        engine.commit()
+        alter = Fragment(0, "", [], [(2, 1)], [], writes=True, ddl=putting(WIDER))
+        with closing(StoreView(tmp_path / "s1.db")) as view:
+            error = view.evaluate([alter]).error
+    remaining = committed if is_discarded else spilled
+    assert (error and error.message[:14]) == ("row is too big" if remaining == "wide" else None)

@@ -199,7 +199,7 @@ class LockMonitor:
         machine: Any = group.machine
         participant: Participant = machine.leadership.participant
         for txn, spilled in participant.state.spilled.items():
-            in_tables = {table for table, _ in spilled.rows.values()}
+            in_tables = set(spilled.rows.values())
             wanted = [((table, b""), Mode.IX) for table in in_tables]
             for number in range(1, spilled.count + 1):  # those of earlier leaders are not known here
                 wanted += self._spill_locks.get((group.group, group.served_epoch, txn, number), [])

@@ -34,7 +34,7 @@ from nodes.sql.fragments import Fragment, has_only_ready_rows
 from nodes.sql.images import Image
 from nodes.sql.schema import CATALOG_TABLE, EntryKind
 from nodes.sql.time_budget import BudgetExceeded
-from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
+from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError, TooLarge
 from txstore.protocol import ids
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
@@ -95,6 +95,8 @@ class StatementRunner:
             error = WOULD_WAIT if active.prepares else None
         except StoreBlocked as blocked:
             error = blocked.info
+        except TooLarge as refusal:
+            error = WOULD_WAIT if active.prepares else refusal.info
         if error is not None:
             purger.cancel(active.txn)
             participant.fail_statement(active, Refused(active.txn, self._host.group, RefusalCause.FAILED, error=error))

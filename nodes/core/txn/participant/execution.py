@@ -169,8 +169,6 @@ class Participant:
 
     def _lock(self, active: ActiveTxn) -> None:
         """Requests the planned locks. Fails the statement if NOWAIT meets a lock."""
-        if self.state.discarded and self._waits_for_table(active):
-            return
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
             self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
@@ -181,11 +179,6 @@ class Participant:
                 planned.setdefault((stale[0], b""), Mode.IS)  # even SKIP LOCKED waits for an uncommitted schema change
             required = lock_planning.locks_to_acquire(held, planned)
             self.acquire(active, required, lock_planning.locks_to_acquire(held, brief) if brief else ())
-
-    def _waits_for_table(self, active: ActiveTxn) -> bool:
-        """Returns whether the statement first waits until a whole table is purged."""
-        resume = partial(self._lock, active)
-        return not active.prepares and self.spiller.purger.delays_locks(active.txn, active.fragments, resume)
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""

@@ -3,8 +3,9 @@
 The rollback only *discards* the transaction's spills (spilling.py). Their versions stay in the store until they are
 *purged*: one spill at a time, with pauses in which other users are served. Meanwhile, a read skips these versions, as
 a snapshot does (snapshot_isolation.py). A write needs the current rows, so it first has the keys purged that it has
-locked. If it cannot name its keys, it waits for the whole table. So does a schema change that adds a constraint, which
-the store would apply to the versions that a purge restores.
+locked. One that would have to search for its keys is refused as too large. The gateway then finds them with a read.
+
+A schema change does not wait either. Its constraints were checked on a read, which sees what a purge will restore.
 
 *Invariant*: no fragment writes a key that has discarded versions, and the versions before these fit their table.
 See docs/architecture/transactions.md#large-transactions.
@@ -20,14 +21,14 @@ from nodes.core.txn.entries import PurgeRows, PurgeSpill, encode
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
 from nodes.sql.fragments import Fragment
-from nodes.sql.schema import TableDef
+from txstore.errors import TooLarge
 
 FIRST_PAUSE_TICKS = 20  # after a rollback, those who have waited for its locks go first
 # The pause after a spill is this many times the ticks that its entry took, plus one. So a busy shard purges slowly.
 PAUSE_FACTOR = 4
 PURGED_KEYS = 1_000  # limits one PurgeRows entry
 
-Prefixes = list[list[Any]]  # the values of keys or key prefixes; an empty prefix stands for the whole table
+Prefixes = list[list[Any]]  # the values of keys, of key prefixes, or of the pointers of index entries
 
 
 class Purger:
@@ -42,28 +43,17 @@ class Purger:
         self._is_purging = False  # a PurgeSpill is in flight
         self._proposed_at = 0  # the tick of the last PurgeSpill
         self._pause_ticks = FIRST_PAUSE_TICKS  # what is left of the current pause
-        # These two are by the id of the waiting transaction.
-        self._awaited_tables: dict[bytes, tuple[int, Callable[[], None]]] = {}
-        self._awaited_rows: dict[bytes, Callable[[], None]] = {}
-
-    def delays_locks(self, txn: bytes, fragments: Sequence[Fragment], callback: Callable[[], None]) -> bool:
-        """Returns whether the fragments must wait for a whole table. They do that before they lock it, so that they
-        hold up nobody else.
-        """
-        for table, prefixes in self._needs(fragments).items():
-            if [] in prefixes:
-                self._await_table(txn, table, callback)
-                return True
-        return False
+        self._awaited_rows: dict[bytes, Callable[[], None]] = {}  # by the id of the waiting transaction
 
     def delays_evaluation(self, txn: bytes, fragments: Sequence[Fragment], callback: Callable[[], None]) -> bool:
-        """Returns whether the fragments, which have their locks, must wait for a purge. Raises StoreBlocked."""
-        for table, prefixes in self._needs(fragments).items():
+        """Returns whether the fragments, which have their locks, must wait for a purge. Raises StoreBlocked, or
+        TooLarge if they may use too many rows to find the discarded ones.
+        """
+        for (table, are_pointers), prefixes in self._needs(fragments).items():
             self._state.flush_spills()
-            in_way = None if [] in prefixes else self._state.engine.discarded_keys(table, prefixes)
+            in_way = None if [] in prefixes else self._state.engine.discarded_keys(table, prefixes, are_pointers)
             if in_way is None:
-                self._await_table(txn, table, callback)
-                return True
+                raise TooLarge("the statement searches rows that are being cleaned up after a rollback: repeat it")
             if in_way:
                 self.purge_rows(PurgeRows(txn, table, in_way[:PURGED_KEYS]), callback)
                 return True
@@ -74,33 +64,30 @@ class Purger:
         self._awaited_rows[entry.txn] = callback
         self._host.propose(encode(entry))
 
-    def _needs(self, fragments: Sequence[Fragment]) -> dict[int, Prefixes]:
-        """Returns where the fragments must find no discarded versions, in the tables that have any."""
-        discarded = self._state.discarded
-        needs: dict[int, Prefixes] = {}
-        for fragment in fragments if discarded else ():
-            if fragment.ddl is not None:
-                for new in fragment.ddl.put:
-                    if new.id in discarded and not _takes_all_rows(new, self._state.engine.table(new.id)):
-                        needs[new.id] = [[]]
-            elif fragment.sql and not fragment.can_read_snapshot:
-                for id, version in fragment.tables:
-                    table = self._state.engine.table(id)
-                    if id in discarded and table is not None and table.fits(version):  # a stale plan is refused
-                        needs.setdefault(id, []).extend(_used_prefixes(fragment, table))
+    def _needs(self, fragments: Sequence[Fragment]) -> dict[tuple[int, bool], Prefixes]:
+        """Returns where the fragments must find no discarded versions, by table and by whether these are pointers. An
+        empty prefix stands for the whole table.
+        """
+        needs: dict[tuple[int, bool], Prefixes] = {}
+        for fragment in fragments:
+            for id, version in fragment.tables if fragment.sql and not fragment.can_read_snapshot else ():
+                table = self._state.engine.table(id)
+                if id not in self._state.discarded or table is None or not table.fits(version):
+                    continue  # a stale plan is refused anyway
+                locked = fragment.locked_keys(id)
+                if fragment.batch and not fragment.point:  # see `pointer_deletions` in nodes/sql/gather/changes.py
+                    needs.setdefault((id, True), []).extend(fragment.batch)
+                else:
+                    types = [table.columns[position].type for position in table.primary_key]
+                    needs.setdefault((id, False), []).extend([list(keys.decode(types, key)) for key in locked])
         return needs
-
-    def _await_table(self, txn: bytes, table: int, callback: Callable[[], None]) -> None:
-        self._awaited_tables[txn] = table, callback
-        self.purge(table)
 
     def cancel(self, txn: bytes) -> None:
         """Ends the wait of a transaction, if it has one."""
-        self._awaited_tables.pop(txn, None)
         self._awaited_rows.pop(txn, None)
 
     def on_applied(self, entry: PurgeSpill | PurgeRows) -> None:
-        """Resumes the transactions that have waited for this entry. An awaited table is purged at full speed."""
+        """Resumes the transaction that has waited for these rows, or begins the pause after a spill."""
         if isinstance(entry, PurgeRows):
             if entry.txn in self._awaited_rows:
                 self._awaited_rows.pop(entry.txn)()
@@ -109,11 +96,6 @@ class Purger:
         self._pause_ticks = PAUSE_FACTOR * (self._host.now - self._proposed_at + 1)
         if not self._state.discarded:
             self._pause_ticks = FIRST_PAUSE_TICKS
-        for txn, (table, _) in list(self._awaited_tables.items()):
-            if table in self._state.discarded:
-                self.purge(table)
-            elif txn in self._awaited_tables:  # otherwise an earlier one has just wounded it
-                self._awaited_tables.pop(txn)[1]()
 
     def tick(self) -> None:
         """Purges one spill after each pause."""
@@ -129,24 +111,4 @@ class Purger:
         if not self._is_purging:
             self._is_purging = True
             self._proposed_at = self._host.now
-            self._host.propose(encode(PurgeSpill(table, next(iter(self._state.discarded[table])))))
-
-
-def _takes_all_rows(new: TableDef, old: TableDef | None) -> bool:
-    """Returns whether the store accepts every row of a table's `old` definition under the `new` one."""
-    if old is None or not {check.expression for check in old.checks} >= {check.expression for check in new.checks}:
-        return False
-    return all(
-        old.columns[position].not_null if position < len(old.columns) else column.missing_value is not None
-        for position, column in enumerate(new.columns)
-        if column.not_null
-    )
-
-
-def _used_prefixes(fragment: Fragment, table: TableDef) -> Prefixes:
-    """Returns the keys and key prefixes under which the fragment may use rows of the table."""
-    locked = fragment.locked_keys(table.id)
-    if table.is_inverted and fragment.batch and locked == [b""]:
-        return fragment.batch  # it deletes the entries of these rows, whose keys begin with them
-    types = [table.columns[position].type for position in table.primary_key]
-    return [list(keys.decode(types, key)) for key in locked]
+            self._host.propose(encode(PurgeSpill(table)))

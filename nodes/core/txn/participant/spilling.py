@@ -5,7 +5,7 @@ A *row image* describes one changed row, and a *step* is one Execute of the tran
 If a step leaves too many images in memory, they go through the log as `Spill` entries before the next step runs. The
 store installs them at once, and hides them from snapshots until the commit. Their rows stay locked as before. After an
 abort or a rollback to a savepoint, one `DiscardSpills` gives up any number of them, and purging.py cleans up later.
-`UndoSpill` undoes only the newest spill, but leaves nothing behind. A transaction has one entry in flight at a time, so
+`UndoSpill` does both for the newest spill, which takes little time. A transaction has one entry in flight at a time, so
 other transactions get their turns in between.
 
 A schema change within a transaction is always spilled, after the images of its tables
@@ -248,9 +248,9 @@ class Spiller:
 
     def _large_new_table(self, txn: bytes) -> int:
         """Returns the id of a table that `txn` has created, and that has too many rows to remove it at once, or 0."""
-        for table, spills in self._state.discarded.items():
+        for table, count in self._state.discarded.items():
             entry = self._state.engine.table(table)
-            if len(spills) > MAX_DROPPED_SPILLS and table in self._state.spilled[txn].tables and entry is not None:
+            if count > MAX_DROPPED_SPILLS and table in self._state.spilled[txn].tables and entry is not None:
                 try:
                     self._state.engine.check_version(table, entry.version, UNCOMMITTED - 1)
                 except SnapshotTooOld:

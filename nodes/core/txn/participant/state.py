@@ -70,7 +70,7 @@ class ShardState:
     """Holds a shard's replicated state on one replica: the store, and the applied entries that it lacks so far.
 
     `engine` is the store. The `prepared` transactions, and those that have `spilled` uncommitted writes to the store,
-    are also kept in memory, and so are the timestamps of the `discarded` spills, by table (purging.py).
+    are also kept in memory, and so is the number of `discarded` spills in each table (purging.py).
     `watermarks`, `applied` and `epoch` reflect the last applied entry, even if it is not
     written yet. `split` is set once the shard has retired. `on_flush` lets a split repeat each write in the children's
     stores.
@@ -81,9 +81,7 @@ class ShardState:
         self.engine = engine
         self.prepared: dict[bytes, PrepareTxn] = {txn: decode_prepared(record) for txn, record in engine.prepared()}
         self.spilled = engine.spilled()
-        self.discarded: dict[int, dict[int, None]] = {}
-        for table, ts in engine.discarded():
-            self.discarded.setdefault(table, {})[ts] = None
+        self.discarded = engine.discarded()
         self.applied = engine.applied
         self.epoch = engine.epoch
         self.watermarks = engine.watermarks
@@ -417,7 +415,7 @@ class ShardState:
         spilled.count += 1
         if entry.ddl is None:
             spilled.tables.add(entry.images[0].table)
-            spilled.rows[entry.number] = entry.images[0].table, entry.ts
+            spilled.rows[entry.number] = entry.images[0].table
             if self.on_rows is not None:
                 self.on_rows(entry.images)
         else:
@@ -441,21 +439,20 @@ class ShardState:
         spilled = self.spilled.get(entry.txn)
         if spilled is None or not max(spilled.ddl, default=0) <= entry.kept < spilled.count:
             raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} cannot discard its spills after {entry.kept}")
-        spills = [spilled.rows.pop(number) for number in range(entry.kept + 1, spilled.count + 1)]
-        for table, ts in spills:
-            self.discarded.setdefault(table, {})[ts] = None
+        tables = [spilled.rows.pop(number) for number in range(entry.kept + 1, spilled.count + 1)]
+        for table in tables:
+            self.discarded[table] = self.discarded.get(table, 0) + 1
         spilled.count = entry.kept
         if not spilled.count:
             del self.spilled[entry.txn]
-        self._write_buffer.clean_up(entry, {table for table, _ in spills})
+        self._write_buffer.clean_up(entry, set(tables))
 
     def _on_purge(self, entry: PurgeSpill | PurgeRows) -> None:
-        discarded = self.discarded.get(entry.table)
-        if discarded is None:
+        if entry.table not in self.discarded:
             return  # a PurgeSpill has finished this table meanwhile
         if isinstance(entry, PurgeSpill):
-            discarded.pop(entry.ts, None)
-            if not discarded:
+            self.discarded[entry.table] -= 1
+            if not self.discarded[entry.table]:
                 del self.discarded[entry.table]
         self._write_buffer.clean_up(entry, {entry.table})
 
@@ -628,7 +625,7 @@ class WriteBuffer:
             elif isinstance(change, DiscardSpills):
                 engine.discard_spills(change.txn, change.kept)
             elif isinstance(change, PurgeSpill):
-                engine.purge_spill(change.table, change.ts)
+                engine.purge_spill(change.table)
             elif isinstance(change, PurgeRows):
                 engine.purge_rows(change.table, change.keys)
             else:

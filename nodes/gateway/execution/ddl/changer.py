@@ -34,7 +34,7 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.locks import Lock
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
 from nodes.sql.schema import TableDef
-from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
@@ -276,7 +276,11 @@ class SchemaChanger:
         access = self._access
         shards = self._gateway.host.shards.names
         measurements = [truncation.measurement(stored) for stored in plan.truncated]
-        answers = await access.run(dict.fromkeys(shards, measurements), self.deadline)
+        try:
+            answers = await access.run(dict.fromkeys(shards, measurements), self.deadline)
+        except TooLarge:  # a table still has the rows of a large rollback
+            self.request.may_delete = False
+            return False
         if not self._locked.issuperset(locks := [measurement.locks[0] for measurement in measurements]):
             await self._on_locked(locks)
         if self._predates_locks(plan):

@@ -52,9 +52,14 @@ class ShardPair:
         keep = 0
         incarnation = 0
         saved = [0]
-        count = self.rng.randint(2, 12)
-        for number in range(1, count):
+        count = 2 * self.rng.randint(2, 12)
+        for number in range(2, count, 2):
             fragments = [self.shards[0].fragment(statement.sql) for statement in self.generator.transaction()]
+            # This empty step discards what a savepoint has taken back.
+            (reply,) = self.send(step_of(txn, number - 1, keep=keep, incarnation=incarnation, saved=tuple(saved)))
+            keep, incarnation = number - 1, reply.incarnation
+            if any(each.writes and each.locked_keys(self.shards[0].table_def.id) == [b""] for each in fragments):
+                self.purge()
             (reply,) = self.send(
                 step_of(txn, number, *fragments, keep=keep, incarnation=incarnation, saved=tuple(saved))
             )
@@ -67,6 +72,13 @@ class ShardPair:
                 keep = saved[-1]
         self.send(step_of(txn, count, keep=keep, incarnation=incarnation, finish=Finish.PREPARE))
         self.end(txn, commit=self.rng.random() < 0.7)
+
+    def purge(self) -> None:
+        """A shard refuses a write of a whole table until its purge is over. A gateway would write by keys instead."""
+        machine: Any = self.shards[0].machine
+        while machine.state.discarded:
+            machine.leadership.participant.spiller.purger.purge(self.shards[0].table_def.id)
+            self.shards[0].apply()
 
     def end(self, txn: bytes, commit: bool) -> None:
         """Replicas are compared at closed timestamps, whether or not they have applied the end."""
