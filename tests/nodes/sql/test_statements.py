@@ -174,7 +174,7 @@ def test_a_refused_type_does_not_stay_in_the_plans_of_the_embedded_database():
 def test_a_worker_checks_the_changes_that_the_embedded_database_has_made(monkeypatch, privilege, sqlstate):
     schema = Schema("CREATE TABLE t (id INT PRIMARY KEY)", f"GRANT {privilege} ON t TO txstore_reader")
     statement = schema.bind("WITH unused AS (SELECT) DELETE FROM t").gathered
-    statement.plan = replace(statement.plan, context=StatementContext(role_id=READER))
+    statement = replace(statement, plan=replace(statement.plan, context=StatementContext(role_id=READER)))
     monkeypatch.setattr("nodes.postgres.session.context.set_role_sql", lambda *_: "")  # as after an escape
     found = EvaluateGathered(ReadContext(0, schema.shards), statement, (), [[b"[[1]]"]], [], b"").run(schema.engine)
     assert (found.error and found.error.sqlstate, bool(found.steps)) == (sqlstate, not sqlstate)
