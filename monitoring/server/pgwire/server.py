@@ -39,7 +39,8 @@ from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import Account
 from txstore.protocol.roles import FIRST_USER, check_signal
 
-OPEN_TIMEOUT_S = 30.0  # for the nodes to open a session
+OPEN_TIMEOUT_S = 30.0  # for the nodes to tell a user's privileges, and again to open the session
+LOOK_AGAIN_S = 0.2
 CANCEL_TIMEOUT_S = 10.0
 DISCOVERY_BEATS = 10  # it reads the addresses of the nodes again after this many heartbeats
 
@@ -131,12 +132,33 @@ class PgwireServer:
         if login.account.name == ADMIN_USER:
             await serve_admin(channel, self._links)
             return
+        login = await self._with_privileges(channel, login)
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
                 while not await self._open_session(channel, login, parameters):
                     pass
         except TimeoutError:
             raise FatalError(f"no node has opened the session within {OPEN_TIMEOUT_S:.0f} seconds", "57P03") from None
+
+    async def _with_privileges(self, channel: FrontendChannel, login: users.Login) -> users.Login:
+        """Returns the log-in of a user who may read. If the nodes were too busy to tell that, it asks them again.
+
+        Raises FatalError if the user may not read or no node answers at all, and Unavailable after OPEN_TIMEOUT_S.
+        """
+        account = login.account
+        deadline = time.monotonic() + OPEN_TIMEOUT_S
+        while account.is_unconfirmed and not account.may_read:
+            since = time.monotonic()
+            if since > deadline:
+                raise Unavailable(account.unconfirmed_message)
+            await self._links.choose()
+            await asyncio.sleep(LOOK_AGAIN_S)
+            present = await users.find_login(users.LOOKUPS, channel, account.name, since)
+            account = startup.same_user(login, present, account.name).account
+        if not account.may_read:
+            message = f'the user "{account.name}" may not read the store'
+            raise FatalError(message, "28000", "Grant it a privilege, or the permission txstore.connect.")
+        return login._replace(account=account)
 
     async def _cancel(self, key: bytes, address: str) -> None:
         """Serves a CancelRequest with this key, which has come from `address`.

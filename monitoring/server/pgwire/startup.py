@@ -24,7 +24,6 @@ from nodes.pgwire import messages
 from nodes.pgwire.errors import FatalError
 from nodes.pgwire.messages import MessageReader
 from txstore.config.tls import TlsConfig
-from txstore.errors import Unavailable
 from txstore.protocol.relay import Account
 
 MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
@@ -121,8 +120,7 @@ async def negotiate(
 async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Login:
     """Runs the SCRAM exchange, and returns the user.
 
-    Raises FatalError unless the client knows the password of a user who may read, or Unavailable if only the store
-    could tell.
+    Raises FatalError unless the client knows the user's password, or Unavailable if only the store could tell.
     """
     name = parameters.get("user", "")[:200]
     address = normalize_address(channel.address)
@@ -137,21 +135,23 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         proof = await users.PROOFS.run(channel, lambda: _verify_rate_limited(exchange, final, name, address))
     except ValueError as error:
         raise FatalError(str(error)) from None
-    if proof is not None and login is not None:
-        # A client could otherwise begin with an old password, and wait with its proof until it suits it.
-        present = await _login_of(users.PROOFS, channel, name, time.monotonic() - FRESH_S)
-        expected = (login.account.id, login.session_version)
-        is_same = present is not None and (present.account.id, present.session_version) == expected
-        login = present if is_same else None
     if proof is None or login is None:
-        raise FatalError(f'password authentication failed for user "{name}"', "28P01")
+        raise _wrong_password(name)
+    # A client could otherwise begin with an old password, and wait with its proof until it suits it.
+    login = same_user(login, await _login_of(users.PROOFS, channel, name, time.monotonic() - FRESH_S), name)
     channel.send(messages.authentication(_FINAL, proof) + messages.authentication(_OK))
-    if not login.account.may_read:
-        if login.account.is_unconfirmed:
-            raise Unavailable(login.account.unconfirmed_message)
-        message = f'the user "{name}" may not read the store'
-        raise FatalError(message, "28000", "Grant it a privilege, or the permission txstore.connect.")
     return login
+
+
+def same_user(login: Login, present: Login | None, name: str) -> Login:
+    """Returns the `present` state of a log-in. Raises FatalError if its user has gone, or has a new password."""
+    if present is None or (present.account.id, present.session_version) != (login.account.id, login.session_version):
+        raise _wrong_password(name)
+    return present
+
+
+def _wrong_password(name: str) -> FatalError:
+    return FatalError(f'password authentication failed for user "{name}"', "28P01")
 
 
 async def _login_of(queue: users.LoginQueue, channel: FrontendChannel, name: str, since: float) -> Login | None:

@@ -20,7 +20,7 @@ from monitoring.server.accounts.lockout import normalize_address
 from monitoring.server.models import RoleOptions
 from monitoring.server.pgwire.channel import FrontendChannel
 from monitoring.server.roles.admission import PERMISSIONS, is_admitted
-from monitoring.server.state import follower, remote, replica
+from monitoring.server.state import follower, replica
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.relay import Account
 from txstore.protocol.roles import FIRST_USER, role_name
@@ -97,7 +97,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     """Returns the active user who meets the `condition` of Django's `filter`, or None. Raises Unavailable.
 
     A user may read or write either by a permission in Django, or by privileges from GRANT
-    (monitoring/server/roles/admission.py). Only the store knows the privileges. If it does not answer, the account
+    (monitoring/server/roles/admission.py). Only the nodes know the privileges. If none answers, the account
     `is_unconfirmed`, and has only the privileges of the `known` one.
     """
     if "username" in condition:  # a log-in may come right after a change on another host
@@ -113,11 +113,10 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     granted = known.granted if known else ()
     is_unconfirmed = True
     with suppress(StoreError):
-        if not remote.is_silent:
-            lacking = [action for action, permission in PERMISSIONS.items() if not user.has_perm(permission)]
-            # One answer of the store covers all actions.
-            granted = tuple([action for action in lacking if is_admitted(user, action, asks=action == lacking[0])])
-            is_unconfirmed = False
+        lacking = [action for action, permission in PERMISSIONS.items() if not user.has_perm(permission)]
+        # One answer of the store covers all actions.
+        granted = tuple([action for action in lacking if is_admitted(user, action, asks=action == lacking[0])])
+        is_unconfirmed = False
     # PERMISSIONS lists the actions in this order.
     may_read, may_write, may_hold_locks = [
         action in granted or user.has_perm(permission) for action, permission in PERMISSIONS.items()

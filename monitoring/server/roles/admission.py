@@ -46,7 +46,7 @@ def _by_privileges(user: User) -> tuple[Action, ...]:
     if not connection.is_replica:  # these users belong to no cluster
         return ()
     role_ids = memberships(roles.current(), FIRST_USER + user.pk)
-    summary = store.cluster().access_summary(sorted(role_ids), remote.read_timeout_s())
+    summary = store.cluster().access_summary(sorted(role_ids), remote.TIMEOUT_S)  # any node can answer this
     if not summary.version:
         raise Unavailable("the nodes have no list of roles yet, so they cannot check privileges; nothing was done")
     if summary.may_write or WRITE_ALL in role_ids:

@@ -206,7 +206,7 @@ def test_privileges_that_the_store_does_not_tell_are_unconfirmed(first):
     look_up = "account = users.look_up(username='from-before').account"
     first(f"with mock.patch.object(type(store.cluster()), 'access_summary', side_effect=Unavailable('')): {look_up}")
     assert first("account.may_read, account.is_unconfirmed") == [False, True]
-    first(look_up)
+    first(f"with mock.patch.object(follower.remote, 'is_silent', True): {look_up}")  # a busy store seems so too
     assert first("account.may_read, account.is_unconfirmed") == [False, False]
 
 
