@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # programs without Django's apps use this module, too
     from django.contrib.auth.base_user import AbstractBaseUser
 
 REFRESH_INTERVAL_S = 5.0
-CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they never wait for a connection
+CONNECTIONS = 448  # per node; this exceeds the web server's threads, so they never wait for a connection
 
 # A request is *costly* if the web server is overloaded and is slowing its caller down (web/admission.py).
 is_costly_request = ContextVar("txstore.costly_request", default=False)

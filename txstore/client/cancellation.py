@@ -47,6 +47,11 @@ class CancelScope:
     def __exit__(self, *_: object) -> None:
         _current.scope = self._outer
 
+    @property
+    def is_waiting(self) -> bool:
+        """Returns whether the thread is waiting for a node."""
+        return self._interrupt is not None
+
     def cancel(self) -> None:
         """Cancels the scope. Any thread may call it, at any time and repeatedly."""
         with self._lock:

@@ -264,6 +264,7 @@ class WebLimits:
 
     threads: int = 64  # threads for the API requests of all users; half are reserved for users who have none running
     threads_per_user: int = 16  # the most threads that one user gets
+    blocked: int = 320  # further threads for writes that wait for locks; one user gets three quarters
     queue_per_user: int = 1000  # requests of one user that may wait for a thread
     queue_s: int = 15  # how long a request may wait for a thread
     request_s: int = 75  # the time from a request's last byte to its response, after which it is cancelled

@@ -252,10 +252,11 @@ class QueueFull(Exception):
 class _CallerJobs[JobT]:
     """Holds one caller's jobs. `average_s` is their recent average duration in seconds."""
 
-    __slots__ = ("average_s", "running", "waiting")
+    __slots__ = ("average_s", "blocked", "running", "waiting")
 
     def __init__(self) -> None:
         self.running: dict[JobT, float] = {}  # with their start times
+        self.blocked: set[JobT] = set()  # they have threads too, but these do not count
         self.waiting: dict[JobT, None] = {}  # in the order of their arrival
         self.average_s = INITIAL_ESTIMATE_S
 
@@ -274,6 +275,9 @@ class FairQueue[JobT]:
     Other requests wait in their caller's queue. A free thread goes to the caller with the fewest, and ties take turns.
     A caller for which `may_begin` is false, because `CpuThrottle` is slowing it down, is skipped.
 
+    A job that waits for a lock must not keep out others, least of all the lock's holder. So up to `max_blocked` jobs
+    are *set aside* with their threads. A caller may have three times as many of these as are left.
+
     *Invariant*: no caller waits while the rules allow it another thread.
     """
 
@@ -284,8 +288,10 @@ class FairQueue[JobT]:
         max_queued: int,
         start: Callable[[JobT], None],
         may_begin: Callable[[str], bool],
+        max_blocked: int = 0,
     ) -> None:
         self._free = threads
+        self._room_for_blocked = max_blocked
         self._reserve = threads // 2
         self._max_per_caller = max_per_caller
         self._max_queued = max_queued
@@ -312,17 +318,32 @@ class FairQueue[JobT]:
             duration_s = time.monotonic() - jobs.running.pop(job)
             jobs.average_s += (duration_s - jobs.average_s) / 8  # a moving average
             self._free += 1
+        elif job in jobs.blocked:
+            jobs.blocked.remove(job)
+            self._room_for_blocked += 1
         elif job in jobs.waiting:
             del jobs.waiting[job]
             self.waiting -= 1
-        if not jobs.running and not jobs.waiting:
+        if not (jobs.running or jobs.blocked or jobs.waiting):
             del self._callers[caller]
         self.start_waiting()
+
+    def set_aside(self, is_blocked: Callable[[JobT], bool], begun_by: float) -> None:
+        """If any job is waiting, frees the places of the blocked ones that had begun by this time of the monotonic
+        clock. `start_waiting` must follow.
+        """
+        for jobs in self._callers.values() if self.waiting else ():
+            for job, begun_at in list(jobs.running.items()):
+                if begun_at <= begun_by and len(jobs.blocked) < 3 * self._room_for_blocked and is_blocked(job):
+                    del jobs.running[job]
+                    jobs.blocked.add(job)
+                    self._room_for_blocked -= 1
+                    self._free += 1
 
     def is_served(self, caller: str) -> bool:
         """Returns whether the caller has a thread now."""
         jobs = self._callers.get(caller)
-        return jobs is not None and bool(jobs.running)
+        return jobs is not None and bool(jobs.running or jobs.blocked)
 
     def retry_after(self, caller: str) -> int:
         """Estimates the seconds until the caller's queue is empty, from 1 to MAX_RETRY_AFTER_S."""

@@ -52,6 +52,7 @@ ANONYMOUS_THREADS = 8
 MAX_ANONYMOUS_BODY_BYTES = 64 << 10
 CANCELLED_S = 0.1  # extra CPU time charged for a cancelled request, because a node may have to replace a worker process
 PAUSE_S = 0.1  # the reader of a body looks this often whether its connection is still paused
+BLOCKED_S = 0.1  # a write that still waits for its node after this long probably waits for a lock
 LAG_SAMPLE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_SWITCH_INTERVAL_S = 0.0005
 """Python switches threads at this interval while callers are being slowed down, because its default of 5 ms delays
@@ -151,7 +152,7 @@ class AsgiApplication:
         self._jobs = 0  # the requests that wait for their answers
         self._is_monitoring = False  # a measurement of the event loop's lag is scheduled
         # Each kind of request has its own queue and threads (see `_queue_for`).
-        self._users = self._new_queue(limits.threads)
+        self._users = self._new_queue(limits.threads, limits.blocked)
         self._pages = self._new_queue(PAGE_THREADS)
         self._anonymous_pages = self._new_queue(ANONYMOUS_THREADS)
         self._anonymous_api = self._new_queue(ANONYMOUS_THREADS)
@@ -218,13 +219,14 @@ class AsgiApplication:
             self._jobs -= 1
         return job.caller, response
 
-    def _new_queue(self, threads: int) -> FairQueue[HttpJob]:
+    def _new_queue(self, threads: int, blocked: int = 0) -> FairQueue[HttpJob]:
         """Returns a queue with this many threads. The throttle applies to all queues but that of the health checks."""
 
         def may_begin(caller: str) -> bool:
             return queue is self._health or self._throttle.may_begin(caller, queue)
 
-        queue = FairQueue(threads, self._limits.threads_per_user, self._limits.queue_per_user, self._start, may_begin)
+        limits = self._limits
+        queue = FairQueue(threads, limits.threads_per_user, limits.queue_per_user, self._start, may_begin, blocked)
         return queue
 
     def _monitor_lag(self) -> None:
@@ -234,6 +236,7 @@ class AsgiApplication:
         def sample_lag() -> None:
             self._throttle.observe_lag(loop.time() - due)
             sys.setswitchinterval(SHORT_SWITCH_INTERVAL_S if self._throttle.is_throttling else self._switch_interval_s)
+            self._users.set_aside(HttpJob.may_wait_for_lock, time.monotonic() - BLOCKED_S)
             for queue in (self._users, self._pages, self._anonymous_pages, self._anonymous_api):
                 queue.start_waiting()
             self._is_monitoring = False

@@ -28,6 +28,7 @@ from txstore.problems import SAFE_METHODS
 
 _rejections = ThrottledLog(logging.getLogger("txstore.web"))
 _QUERY_PATH = "/api/v1/queries"  # it is posted to, but only reads
+MAX_BLOCKED_BODY_BYTES = 64 << 10  # a larger job keeps its place while it waits, because it holds much memory
 
 Handler = Callable[["HttpJob"], RawResponse]
 
@@ -70,6 +71,14 @@ class HttpJob:
         """Records that the job has a thread."""
         self._started = True
         self._deadline = self._request_deadline
+
+    @property
+    def only_reads(self) -> bool:
+        return self.scope["method"] in SAFE_METHODS or self.scope["path"] == _QUERY_PATH
+
+    def may_wait_for_lock(self) -> bool:
+        """Returns whether the job is a small write whose thread waits for a node."""
+        return self.cancel_scope.is_waiting and not self.only_reads and len(self.body) <= MAX_BLOCKED_BODY_BYTES
 
     def leave(self, name: str) -> None:
         """Frees the job's thread.
@@ -134,7 +143,7 @@ class HttpJob:
 
         A write has an unknown outcome. So has a step of an open transaction, because a later commit may include it.
         """
-        if self.scope["method"] in SAFE_METHODS or self.scope["path"] == _QUERY_PATH:
+        if self.only_reads:
             message = f"The request {reason} and was stopped. Nothing happened."
             return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN, retryable=True), 1)
         message = f"The request {reason} and was stopped. It is not known whether it happened."

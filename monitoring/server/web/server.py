@@ -2,6 +2,7 @@
 
 import resource
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -24,6 +25,7 @@ from txstore.config.tls import ServerCertificate
 
 RESERVED_DESCRIPTORS = 512
 """This many descriptors are reserved for connections to nodes and databases, and for static files."""
+DESCRIPTORS_PER_THREAD = 4  # for a node, and for the files of Django's database
 
 
 def serve(
@@ -35,7 +37,9 @@ def serve(
 ) -> None:
     """Serves until SIGINT or SIGTERM, and then gives running requests a few seconds to finish."""
     configure_gc()
-    connections = min(limits.connections, max(1, _descriptors() - RESERVED_DESCRIPTORS))
+    descriptors = _descriptors() - RESERVED_DESCRIPTORS
+    connections = min(limits.connections, max(1, descriptors))
+    limits = replace(limits, blocked=min(limits.blocked, max(0, descriptors - connections) // DESCRIPTORS_PER_THREAD))
     limiter = ConnectionLimiter(connections, limits.buffer_mb << 20)
     metrics.gauges["txstore_http_connections"] = partial(len, limiter)
     options: dict[str, Any] = {"loop": "uvloop", "ws": "none", "lifespan": "off", "interface": "asgi3"}

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from monitoring.server.web.jobs import MAX_BLOCKED_BODY_BYTES
 from nodes.network.listener import raise_descriptor_limit
 from tests.e2e.faults.soak import pss_mb
 from tests.support.cluster import LocalCluster
@@ -53,6 +54,7 @@ def run_server(cluster: LocalCluster, **settings: str) -> Iterator[WebServer]:
 def lenient(local_cluster: LocalCluster) -> Iterator[WebServer]:
     """This server never times out, so an answer proves that incomplete requests did not block it."""
     limits = {"READ_S": FOR_EVER, "QUEUE_S": FOR_EVER, "THREADS_PER_USER": str(THREADS), "QUEUE_PER_USER": str(QUEUE)}
+    limits["BLOCKED"] = "1"
     yield from run_server(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
 
 
@@ -112,9 +114,10 @@ def increment(row: int) -> dict[str, Any]:
     return {"sql": "UPDATE rows SET v = v + 1 WHERE id = $1", "params": [row]}
 
 
-def waiter(token: str, row: int) -> bytes:
-    """Returns a request that will wait for a locked row."""
-    return post(token, json.dumps({"statements": [increment(row)], "timeout_ms": LONGEST_TIMEOUT_MS}).encode())
+def waiter(token: str, row: int, size: int = 0) -> bytes:
+    """Returns a request that will wait for a locked row. Spaces fill its body up to `size`."""
+    body = json.dumps({"statements": [increment(row)], "timeout_ms": LONGEST_TIMEOUT_MS})
+    return post(token, body.ljust(size).encode())
 
 
 def check_others_are_served(server: WebServer, bystander: ApiClient) -> None:
@@ -205,18 +208,29 @@ def test_one_packet_does_not_fill_the_memory(lenient: WebServer, bystander: ApiC
     check_others_are_served(lenient, bystander)
 
 
+def test_a_write_that_waits_for_a_lock_gives_up_its_place(
+    lenient: WebServer, tokens: dict[str, str], locked_row: int
+) -> None:
+    greedy = ApiClient(lenient.address, tokens["greedy"])
+    with ExitStack() as stack:
+        for _ in range(THREADS):
+            stack.enter_context(closing(connect(lenient, waiter(greedy.token, locked_row))))
+            assert greedy.rows("SELECT v FROM rows WHERE id = 2") == [[0]]
+
+
 def test_a_user_with_too_many_requests_gets_retry_after_and_others_are_served(
     lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked_row: int
 ) -> None:
     greedy = ApiClient(lenient.address, tokens["greedy"])
     assert greedy.rows("SELECT v FROM rows WHERE id = 2") == [[0]]
+    large = waiter(greedy.token, locked_row, MAX_BLOCKED_BODY_BYTES + 1)  # it keeps its place while it waits
     with ExitStack() as stack:
         for _ in range(THREADS + QUEUE):
-            stack.enter_context(closing(connect(lenient, waiter(greedy.token, locked_row))))
+            stack.enter_context(closing(connect(lenient, large)))
 
         def is_refused() -> bool:
             """The requests above may still be on their way."""
-            with connect(lenient, waiter(greedy.token, locked_row)) as sock:
+            with connect(lenient, large) as sock:
                 sock.settimeout(1)
                 try:
                     return b" 429 " in sock.recv(65_536)

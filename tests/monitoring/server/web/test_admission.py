@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Hashable
 
@@ -153,10 +154,12 @@ Job = tuple[str, int]
 class QueueHarness:
     """A fair queue whose jobs end when the test says so."""
 
-    def __init__(self, threads: int, max_per_caller: int = 100, max_queued: int = 100) -> None:
+    def __init__(self, threads: int, max_per_caller: int = 100, max_queued: int = 100, max_blocked: int = 0) -> None:
         self.running: list[Job] = []
         self.throttled: set[str] = set()
-        self.queue: FairQueue[Job] = FairQueue(threads, max_per_caller, max_queued, self.running.append, self.may_begin)
+        self.queue: FairQueue[Job] = FairQueue(
+            threads, max_per_caller, max_queued, self.running.append, self.may_begin, max_blocked
+        )
 
     def may_begin(self, caller: str) -> bool:
         return caller not in self.throttled
@@ -186,6 +189,31 @@ def test_many_greedy_callers_leave_threads_for_those_who_have_none() -> None:
         harness.submit(f"user {number}", 50)
     harness.submit("anna")
     assert harness.threads()["anna"] == 1
+
+
+def test_blocked_jobs_give_up_their_places_within_a_limit_that_leaves_room_for_others() -> None:
+    harness = QueueHarness(threads=16, max_blocked=16)
+
+    def block_all() -> None:
+        for _ in range(10):
+            harness.queue.set_aside(lambda job: True, begun_by=math.inf)
+            harness.queue.start_waiting()
+
+    harness.submit("anna", 50)
+    harness.queue.set_aside(lambda job: True, begun_by=-math.inf)
+    harness.queue.set_aside(lambda job: False, begun_by=math.inf)
+    harness.queue.start_waiting()
+    assert harness.threads() == {"anna": 4}
+    block_all()
+    assert harness.threads() == {"anna": 4 + 12}
+    harness.submit("ben", 50)
+    block_all()
+    assert harness.threads() == {"anna": 4 + 12, "ben": 2 + 3}
+    while harness.running:
+        harness.end(harness.running[0])
+    harness.submit("anna", 50)
+    block_all()
+    assert harness.threads() == {"anna": 4 + 12}
 
 
 def test_no_caller_exceeds_the_thread_limit() -> None:
