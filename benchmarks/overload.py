@@ -7,9 +7,9 @@ Exits with 1 if a client gets an error, or if a rate falls below LEVEL of that w
 from __future__ import annotations
 
 import argparse
-import math
 import re
 import resource
+import signal
 import subprocess
 import sys
 import time
@@ -42,7 +42,7 @@ WORKLOADS = {
     "trigger": "BEGIN;\nINSERT INTO events VALUES (gen_random_uuid());\nCOMMIT;",
     "scan": "SELECT count(DISTINCT md5(id::text)) FROM accounts WHERE id % 10 = :id % 10;",
 }
-_LOGINS = re.compile(r"initial connection time = ([\d.]+) ms")
+WARM_UP_CLIENTS = 16  # enough to reach every node
 _RESULT = re.compile(
     r"failed transactions: (?P<failed>\d+).*average = (?P<latency>[\d.]+).*tps = (?P<rate>[\d.]+)", re.S
 )
@@ -59,21 +59,26 @@ class Measurement(NamedTuple):
 
 def measure(up: LauncherProcess, dsn: str, script: Path, clients: int, seconds: int) -> Measurement:
     """Runs a script of pgbench, and meanwhile samples the memory of the nodes and their workers."""
-    command = [BINARIES / "pgbench", "--no-vacuum", f"--file={script}", f"--client={clients}", "--jobs=2"]
-    # This makes the plans. It also times the log-ins, which pgbench would count against the duration.
-    first = subprocess.run([*command, "--transactions=1", dsn], capture_output=True, text=True)
-    if first.returncode or (logins := _LOGINS.search(first.stdout)) is None:
+    command = [BINARIES / "pgbench", "--no-vacuum", f"--file={script}", "--jobs=2", dsn]
+    first = subprocess.run(  # makes the plans
+        [*command, f"--client={WARM_UP_CLIENTS}", "--transactions=2"], capture_output=True, text=True
+    )
+    if first.returncode:
         return Measurement(0.0, 0.0, 0.0, first.stderr[:300])
-    command.append(f"--time={seconds + math.ceil(float(logins[1]) / 1000)}")
     report = script.with_suffix(".out")
     nodes = [tree[0] for name, tree in up.processes().items() if re.fullmatch(r"n\d+", name)]
     peak_mb = 0.0
     with report.open("w") as file:
-        pgbench = subprocess.Popen([*command, dsn], stdout=file, stderr=file)
+        pgbench = subprocess.Popen(
+            [*command, f"--client={clients}", "--time=86400", "--progress=1"], stdout=file, stderr=file
+        )
+        # pgbench would count the log-ins against its duration. Its reports begin after them, and its alarm ends it.
         while pgbench.poll() is None:
             time.sleep(1)
+            if report.read_text().count("progress:") > seconds:
+                pgbench.send_signal(signal.SIGALRM)
             peak_mb = max(peak_mb, sum(map(processes.tree_pss_mb, nodes)))
-    output = report.read_text()
+    output = re.sub(r"progress:.*\n", "", report.read_text())
     if (result := _RESULT.search(output)) is None:
         return Measurement(0.0, 0.0, peak_mb, output[-300:])
     error = output[:300] if pgbench.returncode or int(result["failed"]) else ""
