@@ -40,7 +40,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     chunk_bytes: int = 256 << 10  # a store is sent in chunks of this size to a replica that is too far behind
     election_timeout_ms: int = MIN_ELECTION_TIMEOUT_MS  # a leader that is silent for this long is replaced
     rebalance_after_ms: int = 5_000  # a preferred leader takes its group back after keeping up for this long
-    drain_timeout_ms: int = 60_000  # a split or a move waits this long for open transactions, and then aborts them
+    drain_timeout_ms: int = 60_000  # an operator's split or move waits this long, and then aborts open transactions
     gather_rows: int = 10_000  # a scan that finds more rows on one shard goes through temporary files
     temp_bytes: int = 8 << 30  # the disk space for the temporary files of all statements on a node
     spool_idle_ms: int = 600_000  # the rest of a large result is deleted if nobody asks for it this long

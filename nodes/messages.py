@@ -444,6 +444,8 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
 class SplitRequest(msgspec.Struct, array_like=True, tag=240):
     """Asks a shard's leader to split it. It has no answer, and must be repeated (nodes/replicas/splitter.py)."""
 
+    is_ordered: bool = False  # an operator waits for it
+
 
 NodeRpc = (
     NodeStatusRequest | NodeStatusResponse | NodeTransactionsRequest | NodeTransactionsResponse | NodeTraceRequest

@@ -127,8 +127,9 @@ class StateMachine(Protocol):
     def flush(self) -> None:
         """Writes all applied entries to the store."""
 
-    def prepare_handover(self, transfer: Callable[[], None]) -> None:
+    def prepare_handover(self, transfer: Callable[[], None], is_ordered: bool) -> None:
         """Calls `transfer` when a change of leader would abort no open transaction.
 
-        Does nothing while the machine is already waiting for such a moment, for a split or an earlier call.
+        It drops `transfer` if the machine is already waiting for such a moment, for a split or an earlier call. If the
+        handover `is_ordered` by an operator, the machine may abort transactions in the end.
         """

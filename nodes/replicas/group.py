@@ -280,7 +280,7 @@ class Group:
         elif kind is MoveLeaderRequest:
             self._handovers.on_move_leader(message)
         elif kind is SplitRequest:
-            self.splitter.on_request()
+            self.splitter.on_request(message.is_ordered)
         elif kind is ReannounceRequest:
             self.driver.placement.announce_again(self)
         elif kind is AdminRequest:
@@ -430,12 +430,14 @@ class Group:
         self.log.transfer(to)
         self._mark_dirty()
 
-    def hand_over(self, to: int) -> None:
+    def hand_over(self, to: int, is_ordered: bool = False) -> None:
         """Transfers the leadership to `to` once the open transactions have ended, if `to` is still caught up then.
-        `transfer_leadership` does not wait for them.
+        `transfer_leadership` does not wait for them, and an operator's order does not wait for ever.
         """
         self.wake()
-        self.machine.prepare_handover(lambda: self.transfer_leadership(to) if self.log.is_caught_up(to) else None)
+        self.machine.prepare_handover(
+            lambda: self.transfer_leadership(to) if self.log.is_caught_up(to) else None, is_ordered
+        )
 
     def needs_drain(self) -> bool:
         """Returns whether `drain` or `apply_effects` has anything to do."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
+from nodes.core.balancer.orders import ORDERED
 from nodes.core.membership import GroupMove, Members, next_step
 from nodes.messages import SplitRequest
 from nodes.replicas.interfaces import LocalNode, Replica
@@ -63,7 +64,7 @@ class Reconciler:
             group.wake()
             group.rebalancer.on_group_move()
         if move is not None and move.kind == GroupMoveKind.SPLIT and not members.learners:
-            group.send(group.node, group.group, SplitRequest())
+            group.send(group.node, group.group, SplitRequest(self._is_ordered(group, move)))
             return
         if not self._placement.is_stable(group) or group.splitter.phase:
             return
@@ -111,4 +112,9 @@ class Reconciler:
         attempts, tick = self._handovers[move.id]
         if successors and self._driver.now - tick >= HAND_OVER_TICKS:
             self._handovers[move.id] = (attempts + 1, self._driver.now)
-            group.hand_over(successors[attempts % len(successors)])
+            group.hand_over(successors[attempts % len(successors)], self._is_ordered(group, move))
+
+    def _is_ordered(self, group: Replica, move: GroupMove) -> bool:
+        """Returns whether an operator waits for the move: has ordered it, or the removal of one of the voters."""
+        leaving = self._placement.membership.leaving
+        return move.reason == ORDERED or any(node in leaving for node in group.configuration.members.voters)

@@ -94,6 +94,7 @@ class Splitter:
         self._group = group
         self._requested_until = self._retry_at = 0
         self._requested_slot = 0  # the `membership_slot` of the shard's members at the last request
+        self._is_ordered = False
         self._failure = ""
         self._build: _Build | None = None
         self._drain: Drain | None = None
@@ -116,13 +117,14 @@ class Splitter:
         """Returns whether the children here can expect their stores, and need not ask their leaders."""
         return not self._failure and not self._group.stop_reason and self._is_wanted()
 
-    def on_request(self) -> None:
+    def on_request(self, is_ordered: bool) -> None:
         """Starts or continues a split on the leader of a live shard, unless the shard has only one hash slot."""
         group = self._group
         if group.served_epoch and group.group in group.driver.shards.names:
             can_split = len(group.driver.shards.slots_of(group.code)) > 1
             self._requested_until = group.now + REQUEST_TICKS if can_split else 0
             self._requested_slot = group.configuration.members.membership_slot
+            self._is_ordered = is_ordered
             group.wake()
 
     def tick(self) -> None:
@@ -278,6 +280,8 @@ class Splitter:
         if shard.leadership is not None and not shard.leadership.drain.is_requested:
             self._drain = drain = shard.leadership.drain
             drain.request(partial(self._on_drained, drain))
+        if shard.leadership is not None and self._is_ordered:
+            shard.leadership.drain.on_order()
 
     def _on_drained(self, drain: Drain) -> None:
         self._pauses += 1

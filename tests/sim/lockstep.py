@@ -81,6 +81,13 @@ class LockstepCluster(SimCluster):
                 stack.enter_context(patch.object(driver, "tick", lambda: None))
             yield
 
+    def keep_busy(self, node: int, duration: int) -> None:
+        """Holds the node's event loop in one pass, in which it takes a step every 50 ms."""
+        driver = self.drivers()[node - 1]
+        self.pause(node, duration)
+        for delay in range(0, duration, 50 * MS):
+            self.timeline.at(delay, driver.on_progress)
+
     def leader_of(self, group: str) -> Any:
         """Returns the replica that serves in the newest epoch, or None."""
         replicas = [each for driver in self.drivers() for each in driver.groups.values() if each.group == group]
@@ -110,8 +117,8 @@ class LockstepCluster(SimCluster):
         self.run(3 * SECOND)
         return response
 
-    def request_split(self, shard: str) -> None:
-        self.drivers()[0].to_leader(shard, SplitRequest())
+    def request_split(self, shard: str, is_ordered: bool = True) -> None:
+        self.drivers()[0].to_leader(shard, SplitRequest(is_ordered))
 
     def split(self, shard: str) -> None:
         """Returns when both children serve, and all running replicas have their stores."""

@@ -21,14 +21,6 @@ from txstore.protocol import ids
 UPDATE = "UPDATE t SET n = n + 1 WHERE id = {}"
 
 
-def keep_busy(cluster: LockstepCluster, node: int, duration: int) -> None:
-    """Holds the node's event loop in one pass, in which it takes a step every 50 ms."""
-    driver = cluster.drivers()[node - 1]
-    cluster.pause(node, duration)
-    for delay in range(0, duration, 50 * MS):
-        cluster.timeline.at(delay, driver.on_progress)
-
-
 def epochs(cluster: LockstepCluster) -> dict[str, int]:
     return {group: cluster.leader_of(group).served_epoch for group in cluster.initial_groups()}
 
@@ -41,14 +33,14 @@ def test_busy_leaders_and_followers_cause_no_election(nodes: tuple[int, ...], id
         cluster.run(idle_s * SECOND)
         before = epochs(cluster)
         for node in nodes:
-            keep_busy(cluster, node, 6 * SECOND)
+            cluster.keep_busy(node, 6 * SECOND)
         cluster.run(10 * SECOND)
         assert epochs(cluster) == before
 
 
 def test_a_node_whose_pass_never_ends_is_replaced() -> None:
     with lockstep(*TABLE) as cluster:
-        keep_busy(cluster, 2, 3 * MAX_BUSY_MS * MS)
+        cluster.keep_busy(2, 3 * MAX_BUSY_MS * MS)
         cluster.run(MAX_BUSY_MS * MS + 2 * SECOND)
         assert [cluster.leader_of(group).node != 2 for group in ("c2", "s1")] == [True, True]
 
@@ -56,7 +48,7 @@ def test_a_node_whose_pass_never_ends_is_replaced() -> None:
 def test_a_busy_node_does_not_speak_for_its_stopped_replica() -> None:
     with lockstep(*TABLE) as cluster:
         cluster.leader_of("c2").stop("its store is gone")
-        keep_busy(cluster, 2, 6 * SECOND)
+        cluster.keep_busy(2, 6 * SECOND)
         cluster.run(2 * SECOND)
         assert cluster.leader_of("c2") is not None
 
@@ -77,7 +69,7 @@ def test_an_open_transaction_outlasts_a_long_pass_of_its_gateway() -> None:
     with lockstep(*TABLE) as cluster:
         session = SimServer(cluster).connect()
         assert session.run("BEGIN", UPDATE.format(ids_on(1)[0])) == ["BEGIN", "UPDATE 1"]
-        keep_busy(cluster, 1, 6 * SECOND)
+        cluster.keep_busy(1, 6 * SECOND)
         cluster.run(7 * SECOND)
         assert session.run("COMMIT") == ["COMMIT"]
 
@@ -94,7 +86,7 @@ def test_a_wait_for_a_lock_outlasts_many_long_passes_of_its_gateway() -> None:
         waiters[1].send(add)
         cluster.run(100 * MS)
         for _ in range(ORPHAN_TICKS * TICK_MS // 1_000):
-            keep_busy(cluster, 1, 1_500 * MS)
+            cluster.keep_busy(1, 1_500 * MS)
             cluster.run(1_501 * MS)
         holder.run("COMMIT")
         assert [waiter.answers() for waiter in waiters] == [["BEGIN", "UPDATE 1", "COMMIT"], ["UPDATE 1"]]
@@ -117,7 +109,7 @@ def test_a_prepared_transaction_outlasts_a_long_pass_of_its_gateway() -> None:
         cluster.drivers()[0].transfer_leadership()  # the commit group must be able to decide without the gateway
         cluster.run(SECOND)
         session = prepare_without_votes(cluster)
-        keep_busy(cluster, 1, 3 * SECOND)
+        cluster.keep_busy(1, 3 * SECOND)
         assert session.answers() == ["COMMIT"]
 
 

@@ -20,8 +20,9 @@ from nodes.replicas.placement import Placement
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_splits, ids_on, rows, start, stored
+from tests.sim.sql_sessions import SimServer
 from tests.sim.workloads.operations import as_received
-from txstore.errors import TransactionAborted
+from txstore.errors import StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, Reply, Request, Statement, TxnState
@@ -101,6 +102,37 @@ def test_only_a_transaction_without_a_table_lock_is_aborted_when_the_time_is_up(
         assert "drain_timeout_ms" in call(client, id, TxnOp.COMMIT).info.message
         assert client.response.info.retryable
         assert rows(client, TOTAL) == [[ROWS, SUM]]
+
+
+@pytest.mark.parametrize("kind", ["split", "handover"])
+def test_only_an_order_aborts_transactions(kind: str) -> None:
+    with lockstep(*TABLE, drain_timeout_ms=500) as cluster:
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
+        request = partial(cluster.request_split, "s1") if kind == "split" else partial(leader.hand_over, 3)
+        id = begin(client, f"UPDATE t SET n = 0 WHERE id = {ids_on(1)[0]}")
+        request(False)
+        cluster.run(5 * SECOND)
+        assert not isinstance(call(client, id, TxnOp.RUN, TOTAL), StoreError), client.response
+        request(True)
+        cluster.run(5 * SECOND)
+        assert isinstance(call(client, id, TxnOp.COMMIT), TransactionAborted)
+        assert leader.machine.state.split if kind == "split" else cluster.leader_of("s1").node == 3
+
+
+def test_the_balancer_splits_a_shard_whose_transactions_outlast_a_short_pause() -> None:
+    with lockstep(*TABLE, drain_timeout_ms=2_000) as cluster:
+        server = SimServer(cluster)
+        sessions = [server.connect() for _ in range(2)]
+        leader = cluster.leader_of("s1")
+        for turn in range(12):  # each transaction lasts for two turns
+            cluster.request_split("s1", is_ordered=False)
+            sessions[turn % 2].send(f"COMMIT; BEGIN; UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[turn % 2]}")
+            server.idle(SECOND)
+        assert leader.machine.state.split
+        for session in sessions:
+            assert set(session.run("COMMIT")) == {"BEGIN", "UPDATE 1", "COMMIT"}
+        assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM + 12]]
 
 
 def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> None:

@@ -167,7 +167,7 @@ class Growth:
             self._order(SplitShard(shard))
         for driver in [] if is_ordered else self.simulation.cluster.drivers():
             if (group := driver.groups.get(ids.group_code(shard))) is not None:
-                group.splitter.on_request()
+                group.splitter.on_request(is_ordered=True)
         self.simulation.schedule.later(RETRY_INTERVAL, partial(self._request_split, shard, is_ordered))
 
     def _send_away(self, seconds: float) -> None:

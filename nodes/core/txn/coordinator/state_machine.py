@@ -135,7 +135,7 @@ class Coordinator:
         self.leadership.keys.end()
         self.leadership = None  # gateways ask the next leader under the same id
 
-    def prepare_handover(self, transfer: Callable[[], None]) -> None:
+    def prepare_handover(self, transfer: Callable[[], None], is_ordered: bool) -> None:
         transfer()
 
     def receive(self, sender: int, message: Any) -> None:

@@ -9,9 +9,10 @@ The leader holds new transactions back for a short *pause*. If the running ones 
 another pause follows later. A handover (a planned change of leader) loses only the transactions that run in steps, so
 it neither awaits nor holds the others.
 
-After trying for `drain_timeout_ms`, the leader aborts the transactions that have proposed no prepare or commit yet. It
-aborts nothing while one of the awaited transactions has spills or X on a whole table, because a schema change or a
-large transaction would lose much work.
+After trying for `drain_timeout_ms`, the leader makes longer pauses, which slow transactions do not outlast. It never
+aborts one for the balancer, because load alone must not. Only for an operator's order does it abort those that have
+proposed no prepare or commit yet, and not while one of them has spills or X on a whole table, because a schema change
+or a large transaction would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
 a sequence, and accepts only reads at timestamps that are already closed.
@@ -43,7 +44,8 @@ class DrainState(IntEnum):
 
 
 PAUSE_TICKS = 10  # the length of a pause; a transaction that has already run for this long counts as long
-RETRY_TICKS = 60  # the time between two pauses
+LONG_PAUSE_TICKS = 60
+PAUSES_APART = 6  # the time between two pauses is that of this many
 _CLEAN_UP = b""  # stands for the discarded spills, which must end like a large transaction (purging.py)
 _READS = (SnapshotRead, ClosedTimestampRequest)
 
@@ -67,7 +69,8 @@ class Drain:
         self._callback: Callable[[], None] | None = None
         self._earlier: list[bytes] = []  # the transactions at the last look
         self._due_at = 0  # the tick at which the next pause may begin, or the current one ends
-        self._aborts_from = 0  # the tick from which transactions may be aborted
+        self._overdue_at = 0  # the tick from which the pauses are long
+        self._aborts_from: int | None = None  # the tick from which transactions may be aborted, if ever
         self._is_handover = False
 
     @property
@@ -80,10 +83,15 @@ class Drain:
         self._callback = callback
         self._earlier = self._txns()
         self._due_at = self._host.now + (PAUSE_TICKS if self._earlier else 0)
-        self._aborts_from = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
+        self._overdue_at = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
+
+    def on_order(self) -> None:
+        """Notes that an operator waits for the requested drain, which may therefore abort transactions in the end."""
+        if self._callback is not None and self._aborts_from is None:
+            self._aborts_from = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
 
     def request_handover(self, transfer: Callable[[], None]) -> None:
-        """Calls `transfer` once, when no transaction runs in steps here. New ones wait for the rest of that pause."""
+        """Calls `transfer` once, when no transaction runs in steps here. New ones wait a little longer."""
         self._is_handover = True
         self.request(transfer)
         self.tick()
@@ -97,6 +105,7 @@ class Drain:
         """Withdraws the request, and delivers the messages that have waited."""
         self._callback = None
         self._is_handover = False
+        self._aborts_from = None
         self._end_pause()
 
     def holds(self, message: Any) -> bool:
@@ -116,7 +125,7 @@ class Drain:
         now = self._host.now
         if not self.is_requested or self.state == DrainState.CLOSED:
             return
-        if self._callback is None:  # a handover has begun, and only the rest of its pause remains
+        if self._callback is None:  # a handover has begun, and only the end of its pause remains
             if now >= self._due_at:
                 self.reopen()
         elif now >= self._due_at:
@@ -135,6 +144,7 @@ class Drain:
         if self._is_handover:
             transfer = self._callback
             self._callback = None
+            self._due_at = min(self._due_at, self._host.now + PAUSE_TICKS)
             transfer()
         elif not self._sequences.waiting():
             self.state = DrainState.DRAINED
@@ -157,14 +167,17 @@ class Drain:
         """
         earlier = self._earlier
         self._earlier = self._txns()
-        self._due_at = self._host.now + PAUSE_TICKS
+        self._due_at = self._host.now + self._pause_ticks()
         if set(earlier).isdisjoint(self._earlier) or self._may_abort():
             self.state = DrainState.DRAINING
             self._participant.end_batcher.propose()
 
+    def _pause_ticks(self) -> int:
+        return LONG_PAUSE_TICKS if self._aborts_from is None and self._host.now >= self._overdue_at else PAUSE_TICKS
+
     def _end_pause(self) -> None:
         self.state = DrainState.OPEN
-        self._due_at = self._host.now + RETRY_TICKS
+        self._due_at = self._host.now + PAUSES_APART * self._pause_ticks()
         self._sequences.is_suspended = False
         held = self.held
         self.held = []
@@ -172,7 +185,8 @@ class Drain:
             self._deliver(message.gateway, message)
 
     def _may_abort(self) -> bool:
-        return self._host.now >= self._aborts_from and not any(map(self._is_large, self._txns()))
+        is_due = self._aborts_from is not None and self._host.now >= self._aborts_from
+        return is_due and not any(map(self._is_large, self._txns()))
 
     def _is_large(self, txn: bytes) -> bool:
         """Returns whether `txn` has spills, or holds X on a whole table."""

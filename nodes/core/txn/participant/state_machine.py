@@ -170,9 +170,11 @@ class Shard:
         outcome_horizon = retention.id_horizon(self.host.constants.outcomes_kept_ms)
         return split is not None and min(outcome_horizon, retention.history_horizon()) >= split.ts
 
-    def prepare_handover(self, transfer: Callable[[], None]) -> None:
+    def prepare_handover(self, transfer: Callable[[], None], is_ordered: bool) -> None:
         if self.leadership is not None and not self.leadership.drain.is_requested:
             self.leadership.drain.request_handover(transfer)
+        if self.leadership is not None and is_ordered:
+            self.leadership.drain.on_order()
 
     def leader_state(self, ts: int) -> LeaderState | None:
         """Returns what another replica needs in order to read at `ts`, or None unless this one leads and serves reads.
