@@ -86,10 +86,9 @@ Outcome = Results | Reply | KeyRecord  # of a read, of a commit, or of an earlie
 
 
 class AttemptWatcher(Protocol):
-    """Must permit each attempt, and gets its id before any of its messages leaves (sessions/base/channel.py)."""
+    """Gets the id of each attempt, which may commit once any returned future ends (sessions/base/channel.py)."""
 
-    async def permit_commit(self) -> None: ...
-    def announce(self, txn: str) -> None: ...
+    def announce(self, txn: str) -> Future[None] | None: ...
 
 
 class OneShotRequest:
@@ -351,7 +350,7 @@ class OneShotRequest:
             return None
         return await single_round(self._gateway, first, states, may_be_inline, self.deadline)
 
-    async def _run_in_steps(self, run: StatementRun, access: LockingAccess) -> None:
+    async def _run_in_steps(self, run: StatementRun, announced: Future[None] | None, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
         self.locking = access
         self.ddl = None
@@ -369,6 +368,8 @@ class OneShotRequest:
         await self._before_commit(access, now_us, None if is_ddl else statements[0])
         if access.notices or access.fired_effects:
             results[-1] = extended(results[-1], access.notices, access.fired_effects)
+        if announced is not None:
+            await announced
         self._results = results
 
     def _needs_coordinator(self) -> bool:
@@ -417,8 +418,6 @@ class OneShotRequest:
         host = self._host
         if not attempts.has_recent_timestamp():  # for the id
             await attempts.fetch_timestamp(self.deadline)
-        if self.watcher is not None:
-            await self.watcher.permit_commit()
         # A single shard is its own commit group, unless the gateway must see its vote first or there is a key.
         shards = [] if single is None else list(single.parts)
         commit_group = attempts.choose_coordinator() if single is None or single.needs_votes else shards[0]
@@ -428,8 +427,11 @@ class OneShotRequest:
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
         first = self.states[0]
         anchor = 0 if single is not None or self._needs_coordinator() else gateway.statements.only_shard(first)
-        record = self._begin(commit_group, anchor, shards)
-        txn = record.txn
+        txn = attempts.new_txn_id(commit_group, self.user, anchor)
+        announced = None if self.watcher is None else self.watcher.announce(ids.to_text(txn))
+        if single is not None and announced is not None:  # steps need not wait for that before their commit
+            await announced
+        record = self._begin(txn, shards)
         if single is not None:
             record.add_locks(single.parts)
             ended: Future[AttemptOutcome] = Future()
@@ -453,7 +455,7 @@ class OneShotRequest:
             if not self._needs_steps(outcome):
                 single.record(gateway.statistics)
         else:
-            body = partial(self._run_in_steps, run)
+            body = partial(self._run_in_steps, run, announced)
             try:
                 outcome = await attempt_in_steps(
                     gateway, txn, self.priority, commit_group, record, deadline, body, self._on_votes
@@ -488,18 +490,16 @@ class OneShotRequest:
         contexts = [statement.context for statement in self.statements if not statement.is_internal]
         return self._gateway.statements.authorizer.may_read(self.user, contexts[0] if contexts else None, table)
 
-    def _begin(self, commit_group: str, anchor: int, shards: list[str]) -> AttemptRecord:
-        """Generates the id of an attempt, tells it to the client, and returns the attempt's new trace record."""
+    def _begin(self, txn: bytes, shards: list[str]) -> AttemptRecord:
+        """Tells the id of an attempt to the client, and returns the attempt's new trace record."""
         if self._cancelled is not None:
             raise self._cancelled
-        self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user, anchor)
+        self._txn = txn
         self.id = ids.to_text(txn)
         self._results = None
         self.priority = self.priority or priorities.provisional_priority(txn)
         if self.on_started is not None:
             self.on_started(self.id)
-        if self.watcher is not None:
-            self.watcher.announce(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.statements[0]
         states = self.states

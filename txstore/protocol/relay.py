@@ -173,9 +173,9 @@ class Output(Item, gc=False):
     """Carries bytes from a session to its client. Without `data`, it only acknowledges input, or updates the other
     fields.
 
-    `txn` is the node's *promise*: apart from what the client has its answers for, the session has committed
+    `txn` *announces* a commit: apart from what the client has its answers for, the session has committed
     nothing but this transaction, and will commit no other one until the SQL server is known to have a later Output. ""
-    allows no commit at all, and None promises nothing. If the node fails, this tells the SQL server the outcome.
+    allows no commit at all, and None allows any. If the node fails, this tells the SQL server the outcome.
     """
 
     pid: int

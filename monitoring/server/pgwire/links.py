@@ -153,6 +153,8 @@ class Link:
             case relay.SessionList(states) if self._listing is not None:
                 self._listing.set_result(states)
                 self._listing = None
+            case relay.Call(number, relay.ConfirmOutput()):  # a commit waits for this, so it gets no task
+                self.send(relay.Answer(number))
             case relay.Call():
                 self._calls[item.number] = asyncio.create_task(self._answer(item))
             case relay.Withdraw(number) if number in self._calls:

@@ -120,27 +120,30 @@ class Relay(asyncio.Protocol):
     def on_link_lost(self, reason: str, store: AsyncCluster | None) -> None:
         """Tells the client what has become of its transaction, and closes the connection.
 
-        The node's last promise says what may have committed (`Output`). If that is one transaction, a fence settles its
-        outcome, unless there is no `store` to ask.
+        The node's last announcement says what may have committed (`Output`). If that is one transaction, a fence
+        settles its outcome, unless there is no `store` to ask. An idle transaction is fenced too, so that the cluster
+        gives the same answer about it as the client gets.
         """
         del self.link.relays[self.pid]
         last = self._last
         has_all_answers = last.phase is Phase.IDLE and last.taken == self._input_count
-        txn = "" if has_all_answers else last.txn
+        txn = last.txn or ""
+        outcome = TxnOutcome.DID_NOT_HAPPEN if has_all_answers or last.txn == "" else TxnOutcome.UNKNOWN
         # In the middle of another message, the client could not read the error.
         if self._transport is None or self._transport.is_closing() or last.phase is Phase.WITHIN_MESSAGE:
             self.close()
         elif txn and store is not None:
             self._transport.pause_reading()
-            self._fencing = asyncio.create_task(self._fence(reason, txn, store))
+            self._fencing = asyncio.create_task(self._fence(reason, txn, outcome, store))
         else:
-            self._end(reason, txn or "", TxnOutcome.DID_NOT_HAPPEN if txn == "" else TxnOutcome.UNKNOWN)
+            self._end(reason, txn, outcome)
 
-    async def _fence(self, reason: str, txn: str, store: AsyncCluster) -> None:
-        outcome = TxnOutcome.UNKNOWN
+    async def _fence(self, reason: str, txn: str, outcome: TxnOutcome, store: AsyncCluster) -> None:
+        """Ends the connection after a fence. `outcome` is what is known without one."""
         try:
             with suppress(StoreError):
-                outcome = (await store.on_behalf_of(self.account.id).fence(txn, FENCE_S)).outcome
+                status = await store.on_behalf_of(self.account.id).fence(txn, FENCE_S)
+                outcome = status.outcome if outcome == TxnOutcome.UNKNOWN else outcome
         finally:
             self._end(reason, txn, outcome)
 

@@ -22,7 +22,7 @@ FIRST_PAUSE_MS = 5  # the pause between two tries doubles from this up to MAX_PA
 MAX_PAUSE_MS = 250
 MAX_RETRY_MS = 60_000  # an error that comes again this long after the first one is reported
 FENCE_MS = 10_000  # the fence of an interrupted commit is sent for this long
-SETTLE_MS = 1_000  # after its own time, a commit has this long to learn its outcome
+SETTLE_MS = 1_000  # after its own time, a commit has this long to learn its outcome from a group that seems down
 SETTLED = "settled"  # marks the error of a commit that was fenced after its outcome had stayed unknown
 _LASTING = (TooManyRequests, DiskFull)  # other work of the user must end first, or somebody must make room
 
@@ -67,7 +67,7 @@ async def settle(rpc: RpcClient, id: str, user: int, unknown: StoreError) -> Rep
     OutcomeUnknown.
     """
     answer: Future[TxnStatus] = Future()
-    rpc.txn_status(id, True, SETTLE_MS, answer.resolve, 0, user)
+    rpc.txn_status(id, True, FENCE_MS if rpc.seems_to_reach(id) else SETTLE_MS, answer.resolve, 0, user)
     try:
         status = await answer
     except StoreError:

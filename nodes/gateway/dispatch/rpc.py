@@ -39,7 +39,7 @@ from nodes.gateway.authorization.ownership import SYSTEM_USER, key_of, ownership
 from nodes.gateway.catalog.committed import Catalog, VersionCallback
 from nodes.gateway.dispatch.idempotency import status_of_key
 from nodes.gateway.dispatch.reads import ReadRouter
-from nodes.gateway.host import GatewayHost
+from nodes.gateway.host import GatewayHost, seems_available
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import (
     AdminRequest,
@@ -525,6 +525,12 @@ class RpcClient:
 
         deadline = self._deadline(timeout_ms)
         Task(self._fence(txn, deadline) if fence else self._status(txn, deadline), callback)
+
+    def seems_to_reach(self, id: str) -> bool:
+        """Returns whether the groups that may have committed this gateway's transaction seem available."""
+        txn = ids.from_text(id)
+        groups = [ids.commit_group_of(txn), ids.anchor_of(txn)]
+        return all(seems_available(self._host, group) for group in groups if group)
 
     def fence_at_anchor(self, txn: bytes, deadline: int, callback: StatusCallback) -> None:
         """Fences a transaction only at its anchor, the shard that was asked to commit it in one phase.

@@ -83,8 +83,6 @@ class SessionManager:
             elif type(item) is relay.Heartbeat:
                 server = server or self._attach(connection, item.link, send_batch)
                 self._on_heartbeat(server)
-                for session in server.sessions.values():
-                    session.channel.on_heartbeat()
             elif server is not None and type(item) is relay.Detach:
                 self._detach(connection)
             elif server is not None:

@@ -125,7 +125,7 @@ class SqlSession:
         self.transactions.requester.comment = comment
         # The id of an earlier commit in this query does not tell the outcome of this statement.
         if self.channel.has_committed:
-            self.channel.withdraw_promise()
+            self.channel.announce_any()
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self._statement_at_ms = self._changed_at_ms
@@ -152,10 +152,7 @@ class SqlSession:
         self._is_active = False
         self.runner.has_used_key = False
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
-        if block is None:
-            self.channel.mark_idle(None)
-        else:
-            self.channel.mark_idle("" if block.txn is None else block.txn.id)
+        self.channel.mark_idle("" if block is None or block.txn is None else block.txn.id)
         if block is not None and block.txn is not None and not block.txn.is_done:
             record = block.txn.record
             record.waterfall.pause(self.user.tasks.env.clock_us())

@@ -7,9 +7,9 @@ other end has not acknowledged. So a client that does not read holds up only its
 Input is acknowledged only when the session needs more, or has read all of it. So besides the message that the session
 waits for, the channel buffers about one window, plus the read from the client's socket that has filled it.
 
-If the node fails, the SQL server tells the client the outcome from the last *promise* that it has got (`Output`).
+If the node fails, the SQL server tells the client the outcome of the transaction that was last *announced* (`Output`).
 
-*Invariant*: the session commits nothing against a promise that the SQL server may still rely on.
+*Invariant*: the session commits a transaction only when the SQL server is known to have its announcement.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from nodes.gateway.sessions.base.link import Link
 from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import ClientDisconnected
 from nodes.pgwire.messages import CLOSE, FLUSH, SYNC
-from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import StoreError, Unavailable
 from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, ConfirmOutput, Output, Phase
 
 WRITE_AT_BYTES = 64 << 10  # more unsent output than this `needs_flush`
@@ -46,9 +46,8 @@ class Channel:
         self.is_closed = False
         self.running_txn = ""  # the last id that was given to `announce`, even if the SQL server was not told
         self.has_committed = False  # a transaction has committed since the last `mark_idle`
-        self._has_begun_commit = False  # one may have
-        self._only_txn: str | None = None  # the present promise; see `Output`
-        self._promises_end_at = 0  # once this much output is taken, the SQL server relies on no earlier promise
+        self._announced: str | None = ""  # the `txn` of each Output
+        self._announced_at = 0  # once this much output is taken, the SQL server has that
         self._is_idle = False
         self._link = link
         self._pid = pid
@@ -195,68 +194,42 @@ class Channel:
         self.send(message)
         self._write()
 
-    # -- promises
+    # -- announcing commits
 
-    def mark_idle(self, txn: str | None) -> None:
-        """Notes that all messages so far have their answers, and promises that only the open transaction commits next.
-
-        `txn` is its id, or "" in a block that has none yet. Outside a block it is None, and nothing is promised.
-        """
+    def mark_idle(self, txn: str) -> None:
+        """Notes that all messages so far have their answers, which also announce the open transaction `txn`, if any."""
         self._is_idle = True
         self.has_committed = False
-        self._has_begun_commit = False
-        self.running_txn = txn or ""
-        if txn != self._only_txn:
-            self._promise(txn)
+        self.running_txn = txn
+        self._set_announced(txn)
 
-    def on_heartbeat(self) -> None:
-        """Promises that a running statement has committed nothing, if that is so. Short statements rarely meet this."""
-        if not (self._is_idle or self._has_begun_commit or self.is_closed) and self._only_txn != "":
-            self._promise("")
-            self._relay(b"")
+    def announce(self, txn: str) -> Future[None] | None:
+        """Tells the SQL server that this transaction commits next, and returns a future that ends when it may.
 
-    async def permit_commit(self, txn: str = "") -> None:
-        """Waits until the SQL server relies on no promise that the commit of `txn`, or of a new id, would break.
+        Its error is Unavailable if the SQL server has gone, because that may have reported a rollback. There is no
+        future if the SQL server has the id already, as for a COMMIT that the client sends after its last answer.
 
-        The usual commits do not wait: one that begins outside a block, and a COMMIT that the client sends after its
-        last answer. Raises Unavailable if the SQL server has gone, because it may have reported a rollback.
-        """
-        self._has_begun_commit = True
-        is_allowed = self._only_txn is None or (txn != "" and txn == self._only_txn)
-        if is_allowed and self._output_taken >= self._promises_end_at:
-            return
-        self.withdraw_promise()
-        try:
-            await self._link.call(ConfirmOutput())
-        except OutcomeUnknown as error:
-            raise Unavailable(f"{error}; nothing happened", retryable=False) from None
-        self._promises_end_at = 0
-
-    def announce(self, txn: str) -> None:
-        """Promises that only this transaction commits next. Call `permit_commit` first.
-
-        In a query such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So nothing is promised
-        after the first commit.
+        In a query such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So from the first commit
+        on, it announces that any may follow.
         """
         self.running_txn = txn
-        if not self.has_committed and txn != self._only_txn:
-            self._promise(txn)
-            self._relay(b"")
-            self._link.flush()
+        self._set_announced(None if self.has_committed else txn)
+        if self._output_taken >= self._announced_at:
+            return None
+        self._relay(b"")
+        return self._link.call(ConfirmOutput(), _not_announced)
 
-    def withdraw_promise(self) -> None:
-        """Tells the SQL server that anything may have happened since the last answer."""
-        self._has_begun_commit = True
+    def announce_any(self) -> None:
+        """Tells the SQL server that anything may have committed since the last answer."""
         self.running_txn = ""
-        if self._only_txn is not None:
-            self._promise(None)
+        if self._announced is not None:
+            self._set_announced(None)
             self._relay(b"")
 
-    def _promise(self, txn: str | None) -> None:
-        """Replaces the promise by a different one, which the next Output carries."""
-        if self._only_txn is not None:
-            self._promises_end_at = self._output_count + 1  # each later byte comes with a later promise
-        self._only_txn = txn
+    def _set_announced(self, txn: str | None) -> None:
+        if txn != self._announced:
+            self._announced = txn
+            self._announced_at = self._output_count + 1  # each later byte comes with it
 
     # -- flushing
 
@@ -300,8 +273,8 @@ class Channel:
             phase = Phase.IDLE
             self._input_taken = self._input_count
         self._output_count += len(data)
-        only_txn = None if self._backlog else self._only_txn  # the backlog may have the answer to a commit
-        self._link.send(Output(self._pid, data, self._input_taken, phase, only_txn), len(data))
+        txn = None if self._backlog else self._announced  # the backlog may have the answer to a commit
+        self._link.send(Output(self._pid, data, self._input_taken, phase, txn), len(data))
 
     def close(self) -> None:
         """Sends what fits into the window, and drops the rest."""
@@ -344,3 +317,7 @@ class Channel:
     def on_disconnected(self) -> None:
         self.is_closed = True
         self._waiter.resolve()
+
+
+def _not_announced() -> Unavailable:
+    return Unavailable("the SQL server has not answered the node; nothing happened", retryable=False)

@@ -18,6 +18,10 @@ from txstore.protocol import relay
 SendBatch = Callable[[list[relay.FromNode]], None]
 
 
+def _unanswered() -> StoreError:
+    return OutcomeUnknown("the SQL server has not answered the node")
+
+
 class Link:
     """The node's end of the link to one SQL server.
 
@@ -30,7 +34,7 @@ class Link:
         self._scheduler = scheduler
         self._items: list[Any] = []
         self._bytes = 0
-        self._calls: dict[int, Future[Any]] = {}  # the unanswered calls, by number
+        self._calls: dict[int, tuple[Future[Any], Callable[[], StoreError]]] = {}  # the unanswered ones, by number
         self._call_count = 0
         self._is_closed = False
 
@@ -54,16 +58,17 @@ class Link:
             self._bytes = 0
             self.send_batch(items)
 
-    def call(self, question: relay.Question) -> Future[Any]:
+    def call(self, question: relay.Question, unanswered: Callable[[], StoreError] = _unanswered) -> Future[Any]:
         """Asks the SQL server a question, and returns the future of the answer. Cancelling that withdraws the call.
 
-        The error is the server's own, or OutcomeUnknown if no answer comes.
+        The error is the server's own, or that of `unanswered` if no answer comes.
         """
-        if self._is_closed:
-            raise _closed()
         answer: Future[Any] = Future()
+        if self._is_closed:
+            answer.resolve(unanswered())
+            return answer
         self._call_count += 1
-        self._calls[self._call_count] = answer
+        self._calls[self._call_count] = answer, unanswered
         self.send(relay.Call(self._call_count, question))
         self.flush()  # a question may be long, and does not count towards the size of the batch
         answer.cancellers.append(partial(self._withdraw, self._call_count))
@@ -75,17 +80,14 @@ class Link:
 
     def on_answer(self, answer: relay.Answer) -> None:
         if (waiting := self._calls.pop(answer.call, None)) is not None:
-            waiting.resolve(answer.value, None if answer.error is None else StoreError.of(answer.error))
+            waiting[0].resolve(answer.value, None if answer.error is None else StoreError.of(answer.error))
 
     def close(self) -> None:
         self._is_closed = True
         self.fail_calls()
 
     def fail_calls(self) -> None:
-        """Ends all unanswered calls with OutcomeUnknown."""
+        """Ends all unanswered calls with their errors."""
         while self._calls:
-            self._calls.popitem()[1].resolve(_closed())
-
-
-def _closed() -> OutcomeUnknown:
-    return OutcomeUnknown("the SQL server has not answered the node")
+            answer, unanswered = self._calls.popitem()[1]
+            answer.resolve(unanswered())

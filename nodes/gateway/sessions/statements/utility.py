@@ -286,7 +286,7 @@ async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> 
     role = session.settings.context.role
     address = session.runner.endpoints.client_address
     edit = EditRoles(session.user.account, role, command.sql, command.start, session.pid, address)
-    session.channel.withdraw_promise()
+    session.channel.announce_any()
     notices = await session.user.link.call(edit)
     session.channel.has_committed = True
     for notice in notices:

@@ -480,7 +480,8 @@ class Transactions:
                 txn = block.txn
                 if last:
                     await self._run(txn, list(last), None)
-                await self._channel.permit_commit(txn.id)
+                if (announced := self._channel.announce(txn.id)) is not None:
+                    await announced
                 reply = await self._commit_txn(txn)
         except StoreError as error:
             self._priority = priority_in(error)
@@ -494,7 +495,6 @@ class Transactions:
     def _commit_txn(self, txn: InteractiveTxn) -> Awaitable[Reply]:
         """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
         self.interrupts.begin_commit()
-        self._channel.announce(txn.id)
         lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
         ended: Future[Any] = Future()
         txn.commit(self.locks.lock_fence, self.settings.timeout_ms, lock_timeout_ms, self.locks.claims, ended.resolve)

@@ -1,4 +1,4 @@
-"""If a node fails, its sessions' last promises tell what may have committed (txstore/protocol/relay.py)."""
+"""If a node fails, its sessions' last announcements tell what may have committed (txstore/protocol/relay.py)."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def total(cluster: LockstepCluster) -> int:
     return int(Client(cluster, 2).rows("SELECT sum(n) FROM t")[0][0])
 
 
-def test_the_usual_commits_do_not_wait_for_the_sql_server() -> None:
+def test_the_commit_of_a_block_does_not_wait_for_the_sql_server() -> None:
     with one_session() as (cluster, session):
-        for sql in (ADD, ADD, "BEGIN", ADD, "COMMIT", ADD, f"BEGIN; {ADD}; COMMIT", "BEGIN", ADD, "ROLLBACK", ADD):
+        for sql in ("BEGIN", ADD, "COMMIT", "SELECT n FROM t", "BEGIN", ADD, "ROLLBACK", "BEGIN", ADD, "COMMIT"):
             session.run(sql)
-        assert (total(cluster), session.server.confirmations) == (6, 0)
+        assert (total(cluster), session.server.confirmations) == (2, 0)
 
 
-def test_a_block_promises_that_only_its_own_transaction_commits() -> None:
+def test_a_block_announces_that_only_its_own_transaction_commits() -> None:
     with one_session() as (_, session):
         session.run("BEGIN")
         assert session.outputs[-1].txn == ""
@@ -44,35 +44,21 @@ def test_a_block_promises_that_only_its_own_transaction_commits() -> None:
         (txn,), _ = session.run("SHOW txstore.transaction")
         assert session.outputs[-1].txn == txn
         session.run("COMMIT")
-        assert session.outputs[-1].txn is None
-
-
-def test_a_statement_that_waits_promises_that_it_has_committed_nothing() -> None:
-    with one_session() as (cluster, session):
-        holder = session.server.connect()
-        holder.run(f"BEGIN; {ADD}")
-        session.send(f"BEGIN; {ADD}; COMMIT")
-        cluster.run(100 * MS)
-        session.server.send(session.server.heartbeat)
-        cluster.run(MS)
         assert session.outputs[-1].txn == ""
-        holder.run("COMMIT")
-        assert session.answers() == ["BEGIN", "UPDATE 1", "COMMIT"]
-        assert session.server.confirmations == 1
 
 
-def test_a_heartbeat_promises_nothing_new_once_a_commit_has_begun() -> None:
-    with one_session() as (cluster, session):
-        cluster.dropped = (Finished,)
-        session.send(ADD)
-        cluster.run(100 * MS)
-        session.server.send(session.server.heartbeat)
-        cluster.run(MS)
-        assert total(cluster) == 1
-        assert session.outputs[-1].txn
+@pytest.mark.parametrize("sql", [ADD, ADD_TO_BOTH, f"BEGIN; {ADD}; COMMIT", "CREATE INDEX ON t (n)"])
+def test_the_sql_server_always_knows_the_one_transaction_that_may_have_committed(sql: str) -> None:
+    with one_session() as (_, session):
+        assert session.outputs[-1].txn == ""
+        session.run(sql)
+        *_, committed, idle = [output.txn for output in session.outputs]
+        assert None not in [output.txn for output in session.outputs]
+        assert session.run("SHOW txstore.last_transaction")[0] == [committed]
+        assert idle == ""
 
 
-def test_no_single_transaction_is_promised_after_a_pipeline_has_changed_a_role() -> None:
+def test_no_single_transaction_is_announced_after_a_pipeline_has_changed_a_role() -> None:
     with one_session() as (cluster, session):
         cluster.dropped = (Finished,)
         session.send(*[parse(sql) + bind() + execute() for sql in ("CREATE ROLE clerk", ADD)], SYNC)
@@ -89,10 +75,12 @@ def test_no_single_transaction_is_promised_after_a_pipeline_has_changed_a_role()
         (["BEGIN", ADD], [f"ROLLBACK; {ADD}"], 0),
         (["BEGIN", ADD], ["ROLLBACK", ADD], 0),
         (["BEGIN", ADD], [f"COMMIT; {ADD}"], 1),
-        ([], [ADD, ADD], 1),
+        ([], [ADD], 0),
+        ([ADD], [ADD_TO_BOTH], 1),
+        ([], ["UPDATE t SET n = length(md5(n::text))"], 0),
     ],
 )
-def test_nothing_commits_against_a_promise_that_the_sql_server_may_still_hold(
+def test_nothing_commits_before_the_sql_server_knows_of_it(
     answered: list[str], unanswered: list[str], allowed: int
 ) -> None:
     with one_session() as (cluster, session):
@@ -114,6 +102,14 @@ def test_a_commit_in_two_phases_keeps_its_results_if_only_a_fence_reveals_it() -
         session = SimServer(cluster).connect(default_transaction_isolation="serializable", statement_timeout="1000")
         cluster.dropped = (Decided,)
         assert session.run(ADD_TO_BOTH) == ["UPDATE 2"]
+
+
+def test_a_statement_that_times_out_waits_for_a_busy_shard_to_tell_its_outcome() -> None:
+    with one_session() as (cluster, session):
+        session.run(ADD, "SET statement_timeout = 200")
+        cluster.keep_busy(2, 4 * SECOND)
+        assert session.run(ADD) in (["UPDATE 1"], ["57014"])
+        assert total(cluster) == (2 if b"57014" not in session.received else 1)
 
 
 def test_a_commit_on_one_shard_gets_its_results_again_after_a_fence() -> None:
