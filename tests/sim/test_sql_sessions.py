@@ -334,7 +334,9 @@ def test_a_query_with_several_transactions_names_none_of_them(rest: str) -> None
         holder.run(f"BEGIN; {ADD}")
         session.send(f"BEGIN; INSERT INTO t VALUES (9); COMMIT; {rest}")
         cluster.run(SECOND)
-        assert [bool(output.txn) for output in session.outputs] == [True, False]
+        first, *later = [output.txn for output in session.outputs]
+        assert first
+        assert set(later) == {None}
 
 
 # -- the end of a session
