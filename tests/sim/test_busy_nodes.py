@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.messages import InDoubtResponse, Voted
-from nodes.core.txn.participant.execution import ORPHAN_TICKS
+from nodes.core.txn.messages import InDoubt, InDoubtResponse, StepResponse, Voted
+from nodes.core.txn.participant.orphans import MAX_UNANSWERED_TICKS
 from nodes.messages import BusyNotice
 from nodes.replicas.driver import PROGRESS_MESSAGES
 from nodes.replicas.liveness import MAX_BUSY_MS
@@ -85,7 +85,7 @@ def test_a_wait_for_a_lock_outlasts_many_long_passes_of_its_gateway() -> None:
         waiters[0].send(f"BEGIN; {add}; COMMIT")
         waiters[1].send(add)
         cluster.run(100 * MS)
-        for _ in range(ORPHAN_TICKS * TICK_MS // 1_000):
+        for _ in range(MAX_UNANSWERED_TICKS * TICK_MS // 1_000):
             cluster.keep_busy(1, 1_500 * MS)
             cluster.run(1_501 * MS)
         holder.run("COMMIT")
@@ -127,5 +127,15 @@ def test_a_gateway_that_sends_but_never_answers_is_given_up_in_the_end() -> None
     with lockstep(*TABLE) as cluster:
         prepare_without_votes(cluster)
         cluster.dropped = (Voted, InDoubtResponse)
-        cluster.run(35 * SECOND)
+        cluster.run(MAX_UNANSWERED_TICKS * TICK_MS * MS + 2 * SECOND)
         assert not cluster.leader_of("s1").machine.state.prepared
+
+
+def test_a_gateway_that_repeats_its_step_but_cannot_hear_loses_its_locks() -> None:
+    with lockstep(*TABLE) as cluster:
+        session = SimServer(cluster).connect()
+        session.run("BEGIN", UPDATE.format(ids_on(1)[0]))
+        cluster.dropped = (StepResponse, InDoubt)
+        session.send(UPDATE.format(ids_on(1)[1]))
+        cluster.run(MAX_UNANSWERED_TICKS * TICK_MS * MS + SECOND)
+        assert not cluster.leader_of("s1").machine.leadership.participant.active

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.participant.execution import ORPHAN_TICKS
+from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS
 from nodes.replicas.outages import OUTAGE_MS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import lockstep, roles_sql
@@ -85,5 +85,5 @@ def test_a_waiter_that_has_gone_leaves_the_queue(loss: str) -> None:
             cluster.crash(3)
         else:
             other.send(*[relay.Disconnect(session.pid) for session in waiters])
-        server.idle(ORPHAN_TICKS * TICK_MS * MS + SECOND if loss == "gateway" else 2 * SECOND)
+        server.idle(GATEWAY_TIMEOUT_TICKS * TICK_MS * MS + SECOND if loss == "gateway" else 2 * SECOND)
         assert locks.waiter_count == 0

@@ -64,9 +64,6 @@ MAX_ACTIVE = 65_536  # further ones are refused with BUSY; the connections of 16
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this often
 PREEMPT_TICKS = 20  # a REVOKE waits a second for the schema changes of the role that it concerns
-# A gateway that neither repeats an unanswered Execute nor answers a ping for this long has gone or has given up. The
-# statement may have no deadline, and would keep its locks and its worker.
-ORPHAN_TICKS = 200
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
 # A wound or the deadline can abort these states.
 ABORTABLE = (
@@ -123,7 +120,8 @@ class Participant:
 
     def on_execute(self, message: Execute) -> None:
         """Runs a step or a one-shot request. A duplicate gets the earlier answer, or none while the original runs."""
-        if (active := self.active.get(message.txn)) is not None:
+        # A gateway that repeats a step after its answer may be unable to hear.
+        if (active := self.active.get(message.txn)) is not None and active.state != ActiveState.IDLE:
             active.last_contact = self.host.now
         if message.step:
             self.interactive.on_step(message)
@@ -632,11 +630,6 @@ class Participant:
         ]:
             if self.active.get(active.txn) is active and active.state in ABORTABLE:
                 self._end(active, RefusalCause.TIMED_OUT, self.locks.blocker_of(active.txn))
-        for active in [running for running in self.active.values() if now - running.last_contact >= ORPHAN_TICKS]:
-            if self.active.get(active.txn) is active and active.state in (ActiveState.LOCKING, ActiveState.EVALUATING):
-                active.stop_waiting(now)
-                error = ErrorInfo("aborted", "its gateway does not answer", "40001")
-                self.abort(active, Refused(active.txn, self.host.group, RefusalCause.ENDED, error=error))
         for active in [running for running in self.active.values() if running.has_waited_too_long(now)]:
             blocker = self.locks.blocker_of(active.txn) if active.state == ActiveState.LOCKING else None
             if blocker is not None and not self._waits_only_for_disks(active.txn):

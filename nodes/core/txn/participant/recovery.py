@@ -1,9 +1,8 @@
 """A prepared participant that receives no outcome is in doubt, and asks for it.
 
-It first asks the gateway, which may answer "still active" until its deadline. If that has failed or does not know the
-transaction, it asks the commit group, which decides to abort unless it already has a decision. A gateway that is only
-slow to answer has not failed, as long as its node sends other messages. A new leader asks at once, because the outcome
-may have gone to its predecessor and others wait for the locks.
+It first asks the gateway, which may answer "still active" until its deadline. If that has gone (orphans.py) or does
+not know the transaction, it asks the commit group, which decides to abort unless it already has a decision. A new
+leader asks at once, because the outcome may have gone to its predecessor and others wait for the locks.
 
 *Invariant*: a prepared participant never decides on its own. Its outcome is the commit group's decision, which the
 gateway may pass on, or an abort from a gateway that will never ask for the commit.
@@ -13,15 +12,14 @@ See docs/architecture/transactions.md#in-doubt.
 from __future__ import annotations
 
 from nodes.core.host import GATEWAY, Host
-from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import InDoubt, InDoubtResponse
+from nodes.core.txn.participant.orphans import is_orphan
 from nodes.core.txn.participant.state import ShardState
 from txstore.protocol import ids
 
 FIRST_REQUEST_TICKS = 10  # the time from the prepare to the first request
 UNANSWERED_TICKS = 6  # after this long without an answer the participant asks again
-MAX_UNANSWERED_TICKS = 600  # a gateway that sends but never answers is probably cut off in one direction
 NEXT_REQUEST_TICKS = 20  # the pause before asking a deciding gateway again
 
 
@@ -82,16 +80,11 @@ class InDoubtResolver:
     def __len__(self) -> int:
         return len(self._in_doubt)
 
-    def _has_failed(self, gateway: int, asked_at: int) -> bool:
-        """Returns whether to give up on a gateway that has not answered since the tick `asked_at`."""
-        is_alive = self.host.has_heard_from(gateway, self.host.constants.election_timeout_ms // TICK_MS)
-        return not is_alive or self.host.now - asked_at >= MAX_UNANSWERED_TICKS
-
     def _request_outcome(self, txn: bytes, waiter: _InDoubtTxn) -> None:
         gateway = self.state.prepared[txn].gateway
         if waiter.asked_at is None:
             waiter.asked_at = self.host.now
-        elif self._has_failed(gateway, waiter.asked_at):
+        elif is_orphan(self.host, gateway, self.host.now - waiter.asked_at, UNANSWERED_TICKS):
             waiter.is_escalated = True
         self.host.trace_event(TraceEvent.IN_DOUBT, txn, "home" if waiter.is_escalated else "gateway")
         request = InDoubt(txn, self.host.group, self.host.node)

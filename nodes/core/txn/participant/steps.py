@@ -53,7 +53,6 @@ from typing import Protocol
 
 from nodes.core.host import Host
 from nodes.core.locks import LockTable
-from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import UnprepareTxn, encode
 from nodes.core.txn.messages import (
@@ -71,15 +70,17 @@ from nodes.core.txn.messages import (
 from nodes.core.txn.participant import lock_planning
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.end_batching import EndTxnBatcher
+from nodes.core.txn.participant.orphans import is_orphan
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from txstore.errors import ErrorInfo, TooLarge
 
 PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
-GATEWAY_TIMEOUT_TICKS = 80  # after this much silence of the gateway's whole node, the shard aborts the transaction
+GATEWAY_TIMEOUT_TICKS = 80  # the patience with the gateway of a transaction that is not prepared (orphans.py)
 MAX_SAVED_BYTES = 256 << 20  # of the earlier row images that a transaction's savepoints keep in memory
-MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
+_NEVER = 1 << 60
+_MAY_BE_ORPHANS = (ActiveState.IDLE, ActiveState.LOCKING, ActiveState.EVALUATING)  # the other states end by themselves
 
 
 class StepOwner(Protocol):
@@ -102,6 +103,7 @@ class StepOwner(Protocol):
     def wound_again(self, waiters: list[bytes]) -> None: ...
     def run(self) -> None: ...
     def finish(self, active: ActiveTxn) -> None: ...
+    def abort(self, active: ActiveTxn, refusal: Refused) -> None: ...
     def drop(self, active: ActiveTxn, refusal: Refused) -> None: ...
     def complete(self, active: ActiveTxn, response: Finished | Refused | Voted) -> None: ...
     def cache_response(self, response: Refused | Finished) -> None: ...
@@ -259,13 +261,9 @@ class StepRunner:
         active.last_response = response
         active.seen_ts = self._state.largest_ts
         active.pinged_at = self._host.now
-        self._extend_deadline(active)
-        self._participant.send(active.gateway, response)
-
-    def _extend_deadline(self, active: ActiveTxn) -> None:
-        """Extends the deadline, because the gateway is alive and enforces the client's idle limit itself."""
         active.last_contact = self._host.now
-        active.deadline = self._host.now + self._host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
+        active.deadline = _NEVER  # the gateway enforces the client's idle limit
+        self._participant.send(active.gateway, response)
 
     # -- ending a read-only transaction
 
@@ -298,16 +296,12 @@ class StepRunner:
         active = self._active.get(message.txn)
         if active is not None and message.is_active:
             active.last_contact = self._host.now
-        if active is None or active.state != ActiveState.IDLE:
-            return
-        if message.is_active:
-            self._extend_deadline(active)
-        else:
+        elif active is not None and active.state == ActiveState.IDLE:
             self._participant.drop(active, self._ended(message.txn, "its gateway knows nothing of it"))
             self._participant.run()
 
     def tick(self) -> None:
-        """Asks gateways whether they still know their transactions, and aborts the idle ones of silent gateways.
+        """Asks gateways whether they still know their transactions, and aborts the orphans.
 
         It also asks about a running statement whose message is no longer repeated: a busy gateway gets too few ticks
         for that, but still answers.
@@ -316,9 +310,10 @@ class StepRunner:
         for active in [running for running in self._active.values() if now - running.last_contact >= PING_TICKS]:
             is_idle = active.state == ActiveState.IDLE
             silent_ticks = now - active.last_contact
-            is_unanswered = is_idle and silent_ticks >= GATEWAY_TIMEOUT_TICKS
-            if is_unanswered and not self._host.has_heard_from(active.gateway, GATEWAY_TIMEOUT_TICKS):
-                self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
+            is_orphaned = is_orphan(self._host, active.gateway, silent_ticks, GATEWAY_TIMEOUT_TICKS)
+            if is_orphaned and active.state in _MAY_BE_ORPHANS:
+                active.stop_waiting(now)
+                self._participant.abort(active, self._ended(active.txn, "its gateway does not answer"))
             elif now - active.pinged_at >= PING_TICKS and (is_idle or silent_ticks >= 2 * PING_TICKS):
                 active.pinged_at = now
                 self._participant.send(active.gateway, InDoubt(active.txn, self._host.group, self._host.node))

@@ -23,7 +23,7 @@ from nodes.core.txn.messages import (
     StepResponse,
     Voted,
 )
-from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS, MARGIN_TICKS, PING_TICKS
+from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS, PING_TICKS
 from nodes.sql.fragments import Fragment
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,
@@ -340,7 +340,7 @@ def test_a_transaction_stays_open_while_its_gateway_confirms_it() -> None:
     """C16: only the gateway can judge whether the client is idle, because it may be busy on other shards."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    ticks = shard.host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
+    ticks = shard.host.constants.interactive_idle_ms // TICK_MS + GATEWAY_TIMEOUT_TICKS
     for _ in range(ticks // 10 + 5):
         shard.receive(InDoubtResponse(TXN, "s1", True))
         shard.advance(10)
