@@ -5,6 +5,7 @@ Each release has a folder:
 - `formats.json` describes its stored types (formats.py). In that of 0.4.0, its plain constants are the members of the
   enums that have replaced them.
 - `cluster.tar.xz` has its nodes and backups (record.py).
+- `spills.tar.xz` has a node with unfinished large transactions (record_spills.py).
 - `obsolete.tar.xz` has a node with two shards that 0.4.0 has taken over with an older form of a sequence, and its
   backups.
 """

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import closing, suppress
+
+import apsw
+
+from tests.support.cluster import LocalCluster
 from txstore.client import Transaction
 
 TABLE = "CREATE TABLE events (id BIGINT PRIMARY KEY, amount BIGINT NOT NULL CHECK (amount >= 0), note TEXT)"
@@ -19,3 +24,14 @@ def load(txn: Transaction, keys: range) -> None:
     for first in range(0, len(keys), STEP_ROWS):
         batch = keys[first : first + STEP_ROWS]
         txn.execute(_INSERT, [batch[0], batch[-1], NOTE], expect_rows=len(batch))
+
+
+def discarded_spills(cluster: LocalCluster, node: int, shard: str) -> int:
+    """Counts the spills that wait for their purge in a node's store. The node may be running or dead."""
+    count = 0
+    for path in (cluster.data_dir(node) / "data/engines").glob(f"{shard}.*.db"):
+        # A node that has got a copy of the store deletes the old file.
+        with suppress(apsw.CantOpenError), closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as db:
+            if db.execute("SELECT 1 FROM sqlite_schema WHERE name = 'engine_spills'").get:
+                count += db.execute("SELECT count(*) FROM engine_spills WHERE txn = x''").get
+    return count

@@ -21,11 +21,12 @@ from nodes.core.bootstrap import Incarnation
 from nodes.messages import NODE_CODE, ObsoleteFormatMarker
 from nodes.runtime.node import open_store
 from nodes.storage.journal import Journal
-from tests.releases import RELEASES, record, recorded_formats, unpack
+from tests.releases import RELEASES, record, record_spills, recorded_formats, unpack
 from tests.support import bank
 from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster
 from tests.support.external_databases import add, send
+from tests.support.large_transactions import discarded_spills
 from tests.support.logs import log_errors
 from tests.support.other_host import Shell
 from tests.support.rest import ApiClient
@@ -175,6 +176,43 @@ def test_a_cluster_that_was_killed_under_load_opens_in_place_and_cannot_go_back(
     finally:
         terminate(up)
     assert not can_read(release, data_dir.node_folder(1) / "data")
+
+
+@pytest.mark.parametrize(("release", "awaits_purge"), [*(long(each, True) for each in RELEASES), (RELEASES[-1], False)])
+def test_the_unfinished_large_transactions_of_a_release_commit_or_are_rolled_back(
+    tmp_path: Path, release: str, awaits_purge: bool
+) -> None:
+    """tests/releases/record_spills.py describes them."""
+    before = [[id, id] for id in range(1, record_spills.ROWS + 1)]
+    committed = [[id, -id, 6] for id in range(1, 31)]
+    committed += [[id, id, 5] for id in range(71, record_spills.ROWS + 1)] + [[id, id, 7] for id in range(101, 131)]
+    expected = {"open": before, "prepared": committed, "undone": before}
+    cluster = LocalCluster(tmp_path, **SINGLE_NODE)
+    unpack(release, cluster.data_dir(1), "spills.tar.xz")
+
+    def assert_whole(client: Cluster) -> None:
+        for table, rows in expected.items():
+            assert list(client.query(f"SELECT * FROM {table} ORDER BY id")) == rows
+            by_index = client.query(f"SELECT * FROM {table} WHERE n IN (-80, -40, -7, 7, 40, 80, 110) ORDER BY id")
+            assert list(by_index) == [row for row in rows if abs(row[1]) in (7, 40, 80, 110)]
+
+    cluster.start_all()
+    try:
+        cluster.wait_ready()
+        with cluster.client() as client:
+            assert_whole(client)
+            for table, rows in expected.items():
+                assert violated_sqlstate(client, f"INSERT INTO {table} VALUES (200, 80)") == "23505"
+                client.execute(f"INSERT INTO {table} VALUES (200, -40)")
+                client.execute(f"ALTER TABLE {table} ADD fresh INT")
+                client.execute(f"DELETE FROM {table} WHERE id IN (7, 200)", expect_rows=2)
+                expected[table] = [[*row, None] for row in rows if row[0] != 7]
+            if awaits_purge:
+                eventually(lambda: not any(discarded_spills(cluster, 1, shard) for shard in ("s1", "s2")))
+            assert_whole(client)
+    finally:
+        cluster.terminate()
+    assert log_errors(cluster.directory) == []
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support import large_transactions
 from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.large_transactions import discarded_spills
 from tests.support.logs import log_errors
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -90,9 +91,7 @@ def test_one_request_changes_all_rows_and_their_index_or_none(client: Cluster) -
 
 
 @pytest.mark.long
-def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
-    local_cluster: LocalCluster, client: Cluster
-) -> None:
+def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(local_cluster: LocalCluster) -> None:
     leader, other = leader_and_client(local_cluster)
     with other:
         txn = other.transaction(timeout=TIMEOUT_S)
@@ -103,12 +102,14 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
         with pytest.raises(StoreError) as lost:
             txn.commit()  # this would first spill the last step
         assert lost.value.info.outcome == TxnOutcome.DID_NOT_HAPPEN
-        assert totals(other) == LOADED
     successor = local_cluster.leader_of("s1")
-    local_cluster.start(leader)
-    assert locked_totals(client) == LOADED  # the purge takes several seconds more
+    eventually(lambda: discarded_spills(local_cluster, successor, "s1"))
     local_cluster.kill(successor)
+    assert discarded_spills(local_cluster, successor, "s1"), "the kill has missed the purge"
+    local_cluster.start(leader)
     local_cluster.start(successor)
+    assert_on_every_node(local_cluster, LOADED)
+    eventually(lambda: not any(discarded_spills(local_cluster, node, "s1") for node in local_cluster.node_ids))
     assert_on_every_node(local_cluster, LOADED)
 
 
