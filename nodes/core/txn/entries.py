@@ -138,11 +138,11 @@ SpillEntry = Spill | UndoSpill | DiscardSpills | PurgeSpill | PurgeRows
 
 
 def is_spill(data: bytes) -> bool:
-    """Returns whether an encoded entry installs or removes a spill's rows, without decoding it.
+    """Returns whether an encoded entry installs, discards or removes a spill's rows, without decoding it.
 
     Its first byte is MessagePack's array header, and the second is its tag.
     """
-    return len(data) > 1 and data[1] in (50, 51, 54, 55)
+    return len(data) > 1 and data[1] in (50, 51, 53, 54, 55)
 
 
 # -- entries of coordinator logs

@@ -4,7 +4,7 @@ A *row image* describes one changed row, and a *step* is one Execute of the tran
 
 If a step leaves too many images in memory, they go through the log as `Spill` entries before the next step runs. The
 store installs them at once, and hides them from snapshots until the commit. Their rows stay locked as before. After an
-abort or a rollback to a savepoint, one `DiscardSpills` gives up any number of them, and purging.py cleans up later.
+abort or a rollback to a savepoint, one `DiscardSpills` gives up hundreds of them, and purging.py cleans up later.
 `UndoSpill` does both for the newest spill, which takes little time. A transaction has one entry in flight at a time, so
 other transactions get their turns in between.
 
@@ -42,6 +42,7 @@ from txstore.errors import ErrorInfo, SnapshotTooOld
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it begins to spill
 KEPT_ROWS = 250  # it keeps this many images once it has begun, or has locked a table
 SPILL_ROWS = 1_000  # limits the images in one Spill entry
+DISCARDED_SPILLS = 200  # limits one DiscardSpills entry, for which the store rewrites the record of each spill
 MAX_DROPPED_SPILLS = 500  # a rollback purges a new table down to these, because dropping it blocks the event loop
 ROW_BYTES = 1 << 10  # in these limits, a larger row counts as one row for each ROW_BYTES
 
@@ -234,7 +235,8 @@ class Spiller:
             self.purger.purge(table)
         elif count > job.base_count:
             # A schema change is undone alone. So is a single spill of rows, which takes little time.
-            kept = job.target_count = min(count - 1, max(job.base_count, max(self._state.spilled[txn].ddl, default=0)))
+            last_ddl = max(self._state.spilled[txn].ddl, default=0)
+            kept = job.target_count = min(count - 1, max(job.base_count, last_ddl, count - DISCARDED_SPILLS))
             self._host.propose(encode(UndoSpill(txn, count) if kept == count - 1 else DiscardSpills(txn, kept)))
         elif job.batches:
             job.target_count = job.base_count = count + 1

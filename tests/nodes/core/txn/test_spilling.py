@@ -93,6 +93,15 @@ def test_a_rollback_to_a_savepoint_discards_only_the_later_spills(shard: Spillin
     assert [reply.rows[0].rows for reply in shard.host.take_sent(StepResponse)] == [[], [], [[1, 101]]]
 
 
+def test_many_spills_are_discarded_by_several_entries(shard: SpillingShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spilling, "DISCARDED_SPILLS", 2)
+    shard.step(3, writes("DELETE FROM t2_1"))
+    shard.step(4, select(1))
+    shard.receive(Outcome(TXN, False, 0, "c1"))
+    assert shard.drain() == [DiscardSpills(TXN, 2), DiscardSpills(TXN, 0)]
+    assert_undone(shard)
+
+
 def test_a_step_that_is_not_kept_is_never_spilled(shard: SpillingShard) -> None:
     shard.step(3, inserts(5, 6, 7))
     assert shard.step(4, select(5), keep=2) == []
