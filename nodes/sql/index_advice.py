@@ -12,7 +12,6 @@ makes their rows few, and an index on a condition that most rows meet would not 
 
 from __future__ import annotations
 
-import dataclasses
 from itertools import chain
 from typing import NamedTuple
 
@@ -108,7 +107,7 @@ def _missing_keys(stored: IndexedTable, scan: Scan, equal: list[EqualityFilter],
     index = _index_on(stored.table, keys)
     # A partial index serves only some values, so the filter gets those that the plan knows.
     known = [([equality.compared], [(value,) for value in equality.constants or [None]]) for equality in equal]
-    if _is_served(stored, index, dataclasses.replace(row_filter, equal=known)):
+    if _is_served(stored, index, replace(row_filter, equal=known)):
         return []
     return keys if best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) == index else []
 

@@ -9,9 +9,11 @@ Without statistics, the defaults of estimates.py make the form decide: a longer 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import ceil, inf, prod, sqrt
 from typing import Protocol
+
+from msgspec.structs import replace
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.gather import access_paths
@@ -134,13 +136,18 @@ def choose(
         return [Choice(AccessPath(None, ()), [()], 0.0, 0.0, 0.0)]
     estimate = _Estimate(stored.table, row_filter, statistics)
     paths = paths or access_paths.candidates(stored, row_filter)
-    direct = estimate.of(paths[0])
-    if direct.path.is_unique and len(direct.prefixes) <= FEW_KEYS:
+    direct = estimate.of(paths[0]) if paths[0].depth or row_filter.limit else None
+    if direct is not None and direct.path.is_unique and len(direct.prefixes) <= FEW_KEYS:
         return [direct]
-    usable = [path for path in paths[1:] if path.is_usable(row_filter)]
-    cheaper = [choice for choice in map(estimate.of, usable) if choice.cost < estimate.cost_to_beat(direct)]
-    cheaper.sort(key=lambda choice: (choice.cost, -choice.path.depth, not choice.path.is_ordered))
-    return [*cheaper, direct]
+    by_index = [estimate.of(path) for path in paths[1:] if path.is_usable(row_filter)]
+    if len(by_index) > 1:
+        by_index.sort(key=lambda choice: (choice.cost, -choice.path.depth, not choice.path.is_ordered))
+    if direct is None and by_index and by_index[-1].cost < SCAN_COST:  # no scan is as cheap, so it needs no estimate
+        matches = by_index[0].matches
+        return [*by_index, Choice(paths[0], [()], SCAN_COST, matches, matches)]
+    direct = direct or estimate.of(paths[0])
+    cost_to_beat = estimate.cost_to_beat(direct)
+    return [*[choice for choice in by_index if choice.cost < cost_to_beat], direct]
 
 
 def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
@@ -159,7 +166,7 @@ class _Estimate:
         self._filter = row_filter
         self._is_known = is_known(statistics)
         self._statistics = statistics if self._is_known else UNKNOWN
-        self._equal: dict[str, float] | None = None
+        self._equal: dict[str, float] = {}
         self._others = row_filter.other_conditions
         # Only statistics can show that IS NOT NULL leaves few rows.
         self._not_null = [name for name in map(access_paths.not_null_column, self._others) if name and self._is_known]
@@ -255,7 +262,7 @@ class _Estimate:
         """Returns the fraction of the searched rows that satisfy the other conditions too."""
         statistics = self._statistics
         bounded = path.keys[path.depth] if path.is_bounded else ""
-        passing = prod([share for compared, share in self._equalities().items() if compared not in path.served])
+        passing = prod(self._equalities(path.served))
         passing *= prod([self._range_selectivity(compared, True) for compared in self._bounded if compared != bounded])
         others = [condition for condition in self._others if condition not in path.applied]
         tests = [access_paths.tested_column(condition) for condition in others]
@@ -266,14 +273,14 @@ class _Estimate:
             )
         return max(passing * (UNKNOWN_SELECTIVITY if None in tests else 1.0), 1 / (1 + statistics.rows))
 
-    def _equalities(self) -> dict[str, float]:
-        """Returns the selectivity of the strictest equality on each expression."""
-        if self._equal is None:
-            self._equal = {}
-            for exprs, tuples in self._filter.equal:
-                share = self._statistics.equal_selectivity(tuple(exprs), tuples if self._is_known else tuples[:1])
-                self._equal[exprs[0]] = min(share, self._equal.get(exprs[0], 1.0))
-        return self._equal
+    def _equalities(self, served: set[str]) -> list[float]:
+        """Returns the selectivity of the strictest equality on each expression that is not `served`."""
+        known = self._equal
+        skipped = served.union(known)
+        for exprs, tuples in [equal for equal in self._filter.equal if equal[0][0] not in skipped]:
+            share = self._statistics.equal_selectivity(tuple(exprs), tuples if self._is_known else tuples[:1])
+            known[exprs[0]] = min(share, known.get(exprs[0], 1.0))
+        return [share for compared, share in known.items() if compared not in served]
 
     def _range_selectivity(self, compared: str, with_patterns: bool) -> float:
         ranges = list(self._filter.ranges)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -116,7 +117,11 @@ class TableStatistics(msgspec.Struct, array_like=True, frozen=True):
         if not expressions or not keys:
             return float(bool(keys))
         examined = keys[:: 1 + len(keys) // MAX_EXAMINED_KEYS]
-        total = sum([self._key_selectivity(expressions, key) for key in examined])
+        known = self.frequencies.get(expressions)
+        if known is not None and len(expressions) == 1 and (None,) not in examined:
+            total = sum(map(known.common.get, examined, repeat(known.rare)))
+        else:
+            total = sum([self._key_selectivity(expressions, key) for key in examined])
         return min(1.0, total * len(keys) / len(examined))
 
     def _key_selectivity(self, expressions: tuple[str, ...], key: Key) -> float:

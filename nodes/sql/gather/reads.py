@@ -6,10 +6,10 @@ gateway runs that plan, for a scan of a gathered statement or for the check of a
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.sql.gather import access_paths, costs, ordered_ranges
 from nodes.sql.gather.costs import Choice

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
 from itertools import chain, product, takewhile
 from math import prod
+
+import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.plans.gathered import EqualityFilter, Scan, SortKey
@@ -19,8 +20,7 @@ MAX_LOOKUP_KEYS = 50_000  # more keys are slower than a scan
 Tuples = list[tuple[Value, ...]]
 
 
-@dataclass
-class RowFilter:
+class RowFilter(msgspec.Struct, array_like=True):
     """Describes the wanted rows.
 
     - Each item of `equal` has some of the engine's expressions, and the tuples of comparable values that they may have.
@@ -36,7 +36,7 @@ class RowFilter:
     - If `projection` has positions, the rows need just these columns and their keys.
     """
 
-    equal: list[tuple[list[str], Tuples]] = field(default_factory=list)
+    equal: list[tuple[list[str], Tuples]] = []
     conjuncts: Sequence[str] = ()
     params: Sequence[Value] = ()
     ranges: Sequence[tuple[str, str, Value]] = ()

@@ -17,9 +17,11 @@ from typing import NamedTuple
 from nodes.sql.gather import costs, indexes
 from nodes.sql.gather.estimates import TableStatistics, key_expressions
 from nodes.sql.gather.row_filters import RowFilter
-from nodes.sql.plans.gathered import GatherPlan, IndexedTable, Scan
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, IndexedTable, Scan
+from nodes.sql.schema import TableDef
 
 MAX_SCANS = 32  # a statement with more keeps the order of its plan, because this work grows with their cube
+MAX_KNOWN_ROUNDS = 16  # of one plan
 SMALL_COST = 60  # waiting for another round would cost more than such a scan
 UNFILTERED_COST = 2_000  # the whole of a table seldom restricts its partners, so such a scan counts as this much dearer
 
@@ -34,8 +36,20 @@ class Round(NamedTuple):
 def by_form(plan: GatherPlan, done: Collection[int], leading: int) -> Round:
     """Returns the next round after the scans that are `done`, which is empty at the end.
 
-    The scan `leading`, unless that is -1, needs only its first few rows or one page.
+    The scan `leading`, unless that is -1, needs only its first few rows or one page. The plan keeps the answer, so
+    nobody may change it.
     """
+    known = plan.known_rounds
+    key = frozenset(done), leading
+    if key not in known:
+        if len(known) >= MAX_KNOWN_ROUNDS:
+            known.clear()
+        known[key] = _by_form(plan, done, leading)
+    next_round: Round = known[key]
+    return next_round
+
+
+def _by_form(plan: GatherPlan, done: Collection[int], leading: int) -> Round:
     pending = [number for numbers in plan.rounds for number in numbers if number not in done]
     if len(pending) < 2:
         return Round(pending, {})
@@ -88,10 +102,25 @@ def cost_of(stored: IndexedTable, row_filter: RowFilter, statistics: TableStatis
 
 
 def has_choice(plan: GatherPlan, scan: Scan) -> bool:
-    """Returns whether statistics may change how the scan is read. A search by its primary key alone needs none."""
+    """Returns whether statistics may change how the scan is read. A search by its primary key alone needs none,
+    and neither does one that names a single row.
+    """
     stored = plan.tables[scan.table]
     is_by_key = {equal.column for equal in scan.equal} == set(stored.table.primary_key) and not scan.ranges
-    return bool(stored.indexes) and not is_by_key
+    return bool(stored.indexes) and not (is_by_key or names_one_row(stored.table, scan))
+
+
+def names_one_row(table: TableDef, scan: Scan) -> bool:
+    """Returns whether the scan has one value for each column of the primary key."""
+    return set(table.primary_key).issubset([equal.column for equal in scan.equal if _has_one_value(equal)])
+
+
+def _has_one_value(equal: EqualityFilter) -> bool:
+    if equal.source is not None or equal.array >= 0:
+        return False
+    if equal.computed is None:
+        return len(equal.constants) == 1
+    return not equal.constants and "," not in equal.computed.current
 
 
 def _sources(scan: Scan) -> set[int]:

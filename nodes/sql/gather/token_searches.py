@@ -10,10 +10,10 @@ writers that change a row's tokens, and with those of the rows that are then rea
 from __future__ import annotations
 
 from copy import copy
-from dataclasses import replace
 from math import sqrt
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import costs, indexes, read_fragments, rows, tokens

@@ -7,11 +7,11 @@ those in steps.py, which nodes/gateway/execution/union_searches.py runs.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import ceil
 from typing import Any, ClassVar, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.sql.gather import costs, rows
 from nodes.sql.gather.estimates import TableStatistics
@@ -110,7 +110,7 @@ class ChooseUnions(msgspec.Struct, array_like=True, tag="choose unions"):
         if wanted <= 0 or offset < 0:
             return float("inf")
         scan = self.plan.scans[number]
-        own = msgspec.structs.replace(scan, equal=[equal for equal in scan.equal if equal.source is None])
+        own = replace(scan, equal=[equal for equal in scan.equal if equal.source is None])
         limit = ceil((wanted + offset) * max(1.0, rows_per_match))
         walk = replace(self._filter(own), order=top_n.order, is_full_order=top_n.is_full_order, limit=limit, tries=1)
         return WALK_RISK * costs.choose(self.plan.tables[scan.table], walk, self.statistics[scan.table])[0].cost

@@ -19,10 +19,11 @@ With too many rows they raise one of the FALLBACKS, and that search runs.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import chain, product, takewhile
 from math import prod
+
+from msgspec.structs import replace
 
 from nodes.sql import sizes
 from nodes.sql.binding import column_list, snapshot_of

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -262,7 +263,7 @@ class TimeInput(StrEnum):
     COMPOSED_WITH_SOFT_ERRORS = "composed with soft errors"  # of texts that it may give that word itself
 
 
-class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
+class GatherPlan(msgspec.Struct, array_like=True, dict=True, frozen=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
     - `parameters` has the types of the parameters of `sql`.
@@ -280,6 +281,8 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
       `loaded_columns` adds those that rows in memory need besides (gather/unused_columns.py).
     - With an `inline_plan`, the event loop tries to evaluate it first.
+
+    Its `__dict__` caches what follows from these fields. A copy begins without that.
     """
 
     sql: str
@@ -317,6 +320,7 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
     aggregation: Aggregation = Aggregation.NONE
     may_be_generic: bool = False  # see nodes/postgres/planning/generic_plans.py
     loaded_columns: dict[int, tuple[int, ...]] = {}
+    ignores_session: bool = False  # see nodes/postgres/planning/session_use.py
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
@@ -343,6 +347,11 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
         """Returns the numbers of the scans of which a LIMIT or a page needs only a part."""
         firsts = [first.scan for first in (self.top_n, self.stream) if first is not None]
         return firsts if self.paged_scan < 0 else [*firsts, self.paged_scan]
+
+    @cached_property
+    def known_rounds(self) -> dict[tuple[frozenset[int], int], Any]:
+        """Holds the answers of `scan_order.by_form`."""
+        return {}
 
     @property
     def skip_locked_scans(self) -> list[Scan]:
