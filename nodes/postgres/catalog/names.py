@@ -60,6 +60,12 @@ class NameResolver:
         """Returns whether the function with this id is IMMUTABLE. It must not be a user's, which may be altered."""
         return self._name("SELECT provolatile FROM pg_proc WHERE oid = ", id) == "i"
 
+    def is_self_contained(self, id: str) -> bool:
+        """Returns whether the function with this id is built in, has no effects, and runs no SQL."""
+        query = """SELECT prolang = (SELECT oid FROM pg_language WHERE lanname = 'internal') AND provolatile <> 'v'
+            AND proparallel = 's' AND proname !~ '^txstore_' FROM pg_proc WHERE oid = """
+        return 0 < int(id) < FIRST_USER_ID and self._name(query, id) == "t"
+
     @cached_property
     def missing_functions(self) -> dict[str, str]:
         """Maps the ids of the built-in functions that the store does not have to their names."""

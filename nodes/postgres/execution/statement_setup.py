@@ -20,6 +20,7 @@ from txstore.errors import NotSupported
 from txstore.protocol.quoting import quote_literal
 
 MAX_GENERIC_ARRAY_CHARACTERS = 500
+_PLAN_FOR_VALUES = Command("SET LOCAL plan_cache_mode = force_custom_plan")
 
 
 def script(txn: RunTransaction, program: Program) -> str:
@@ -38,7 +39,8 @@ def script(txn: RunTransaction, program: Program) -> str:
 
 
 def commands(txn: RunTransaction, program: Program, has_large_tables: bool = False) -> list[Command]:
-    """Returns the commands that give this run its sequences, its clock, its session and its random values.
+    """Returns the commands that give this run its sequences, its clock, its session and its random values, if it
+    can notice them.
 
     All runs of a statement get the same random values and times. The results of random() give its seed away, so
     that comes from another part of the key than the other values. See
@@ -46,10 +48,12 @@ def commands(txn: RunTransaction, program: Program, has_large_tables: bool = Fal
     """
     plan = txn.plan
     work = txn.work
+    is_custom = txn.enter is not None and not plan.runs_code and (has_large_tables or not _may_use_generic_plan(txn))
+    if plan.ignores_session and txn.enter is not None and not plan.runs_code:
+        return [_PLAN_FOR_VALUES] if is_custom else []
     session = effects.session_after(work.gathered.session, work.earlier_effects, txn.database.entries)
     now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
     seed = str(int.from_bytes(work.random_key[:8]) / 2**64)
-    is_custom = txn.enter is not None and not plan.runs_code and (has_large_tables or not _may_use_generic_plan(txn))
     may_repeat = plan.runs_code or plan.resolves_conflicts or plan.has_effects
     values = (
         *loader.clock_texts(now_us, work.gathered.statement_us),

@@ -49,6 +49,7 @@ from nodes.postgres.planning.expressions import EmbeddedExpressions
 from nodes.postgres.planning.filtering import filters_by_calls
 from nodes.postgres.planning.generic_plans import may_be_generic
 from nodes.postgres.planning.money import refuse_foreign_money
+from nodes.postgres.planning.session_use import ignores_session
 from nodes.postgres.planning.time_input import time_input_of
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
@@ -746,6 +747,7 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
         # The tree lacks the parameters in the target of ON CONFLICT.
         may_be_generic=not gathered.resolves_conflicts and may_be_generic(nodes, database.names.function),
         filters_by_calls=bool(gathered.has_effects or gathered.sequences) and filters_by_calls(database, typed.query),
+        ignores_session=ignores_session(gathered, nodes, loaded, database.names),
     )
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return plan, gathered
