@@ -7,7 +7,7 @@ execution/, ddl/ and routines/.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, ClassVar
@@ -21,6 +21,7 @@ from nodes.postgres.catalog.databases import Catalogs, PastRead, suffix_of
 from nodes.postgres.catalog.kept_rows import KeptRows
 from nodes.postgres.client.builds import BUILD_SQL
 from nodes.postgres.client.connection import PostgresConnection, PostgresLost
+from nodes.postgres.client.prepared import Command
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
 from nodes.postgres.planning.analysis import analyse
 from nodes.postgres.planning.templates import analyse_as_template
@@ -100,11 +101,13 @@ class _WorkerState:
             self.database_name = ""
 
     @contextmanager
-    def in_cache(self, evaluator: Evaluator, context: StatementContext) -> Iterator[EmbeddedDatabase]:
+    def in_cache(
+        self, evaluator: Evaluator, context: StatementContext, first: Sequence[Command]
+    ) -> Iterator[EmbeddedDatabase]:
         """Yields the database of execution/table_cache.py, whose lock the caller holds.
 
         Other workers add entries to it, and drop some when the catalog has changed. The connection stays open, because
-        the next task may well be similar.
+        the next task may well be similar. The caller's `first` commands are sent ahead, and so may run twice.
         """
         self.database_name = CACHE_DATABASE
         try:
@@ -113,11 +116,12 @@ class _WorkerState:
             # After a change of the catalog, another worker may have dropped types that this session still knows.
             if self.connected(detail).revision not in (None, catalog.revision):
                 self.disconnect()
-            self.connected(detail).notice_loaded()
+            self.connected(detail).notice_loaded(first)
             yield self.database_for(evaluator, 0, NO_LAYER, context)
         finally:
             self.database_name = ""
-            self.tidy_up()
+            if not self.tidies_after_answer:
+                self.tidy_up()
 
     def connected(self, detail: DatabaseDef) -> EmbeddedDatabase:
         """Returns the embedded database with the current `database_name` for this database of the store, and makes it

@@ -17,7 +17,7 @@ import json
 import re
 import secrets
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple, cast
 
@@ -178,10 +178,15 @@ class EmbeddedDatabase:
 
     # -- following the catalog
 
-    def notice_loaded(self) -> None:
+    def notice_loaded(self, following: Sequence[Command]) -> None:
         """Learns which entries other workers have loaded into a shared database. Their number tells whether there are
-        any, because nobody drops an entry while the catalog stays the same."""
-        ((count,),) = texts(self.connection.fetch([Command("SELECT count(*) FROM txstore_loaded")])[0])
+        any, because nobody drops an entry while the catalog stays the same.
+
+        The `following` commands are sent ahead in the same round trip.
+        """
+        query = Command("SELECT count(*) FROM txstore_loaded")
+        self.connection.send_ahead([query, *following])
+        ((count,),) = texts(self.connection.fetch([query])[0])
         if self.revision is None or int(count) != len(self._loaded):
             self._read_loaded()
 

@@ -423,6 +423,8 @@ class PostgresConnection:
                 self._unconfirmed.append(command)
                 self._unread.append(None)
             connection.send_query_prepared(name, values)
+        if command.flushes:
+            connection.send_flush_request()
         self._unread.append(command)
 
     def _advance_to(self, command: Command) -> None:

@@ -26,13 +26,15 @@ class Command(NamedTuple):
 
     Commands with the same `sql` and `scope` share a prepared statement. So the scope of a client's text must stand for
     its role and its settings, because PostgreSQL applies some of these only when it analyses the text. With the scope
-    None, the statement is analysed and planned anew. If it `is_described`, it is only analysed.
+    None, the statement is analysed and planned anew. If it `is_described`, it is only analysed. If it
+    `flushes`, PostgreSQL sends the results so far before it goes on.
     """
 
     sql: str
     params: tuple[str | None, ...] = ()
     scope: int | None = 0
     is_described: bool = False
+    flushes: bool = False
 
 
 @lru_cache(maxsize=256)

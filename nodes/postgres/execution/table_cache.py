@@ -78,7 +78,7 @@ _WRITE_STATE = """INSERT INTO txstore_cached AS c VALUES ($1, $2, $3, $4, $5, 0)
 class LockedCache:
     """Gives access to the copies until `unlock` is called. The constructor evicts those whose tables have changed."""
 
-    def __init__(self, database: EmbeddedDatabase, lock: IO[str]) -> None:
+    def __init__(self, database: EmbeddedDatabase, lock: IO[bytes]) -> None:
         self.database = database
         self.connection = database.connection
         self.unlock = lock.close
@@ -121,9 +121,10 @@ def _locked(evaluator: Evaluator, namespace: str) -> Iterator[LockedCache]:
         entry := next((candidate for candidate in databases if database_def(candidate).namespace == namespace), None)
     ) is None:
         raise Unavailable("the database was dropped; nothing happened")
-    with (space.root / (CACHE_DATABASE + suffix_of(database_def(entry)))).open("a") as lock:
+    context = StatementContext(database=entry.short_name, namespace=namespace)
+    with open(f"{space.root}/{CACHE_DATABASE}{suffix_of(database_def(entry))}", "ab", buffering=0) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with process.in_cache(evaluator, StatementContext(database=entry.short_name, namespace=namespace)) as database:
+        with process.in_cache(evaluator, context, _READ_STATES) as database:
             yield LockedCache(database, lock)
 
 
@@ -326,8 +327,10 @@ class _CachedTables:
             results = connection.run(f"{script}; {statement_setup.script(self._txn, program)}")
         else:
             setup = statement_setup.commands(self._txn, program, has_large_tables=True)
-            results = connection.fetch([*commands_of(script), *setup, *self._txn.enter])
-            connection.send_ahead([*program.commands_ahead(), *self._last_commands()])
+            first = [*commands_of(script), *setup, *self._txn.enter]
+            first[-1] = first[-1]._replace(flushes=True)  # the lock is released while the statement runs
+            connection.send_ahead([*first, *program.commands_ahead(), *self._last_commands()])
+            results = connection.fetch(first)
         self._read_before = _numbers(results[0])
         self._unlock()
         return []

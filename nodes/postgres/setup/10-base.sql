@@ -357,7 +357,7 @@ ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
 
 -- Returns how many rows and index entries of a cached table this backend has read, and counts until the transaction ends.
 CREATE FUNCTION pg_catalog.txstore_rows_read(cached regclass) RETURNS int8 SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$ BEGIN
     SET LOCAL track_counts = on;
     RETURN (SELECT sum(pg_stat_get_xact_tuples_returned(id) + pg_stat_get_xact_tuples_fetched(id))
         FROM (SELECT cached::oid UNION ALL SELECT indexrelid FROM pg_index WHERE indrelid = cached) AS relations (id));
