@@ -30,7 +30,7 @@ import apsw
 import msgspec
 
 from nodes.core.engine import Digest, Evaluation, LockFile, SpillInfo, TableRange, Watermarks
-from nodes.sql.fragments import FeedScan, Fragment, ShardRows, has_only_ready_rows
+from nodes.sql.fragments import FeedPart, FeedScan, Fragment, ShardRows, has_only_ready_rows
 from nodes.sql.images import Image
 from nodes.sql.schema import UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.sql.time_budget import BudgetExceeded
@@ -521,11 +521,20 @@ class SqliteEngine(SqliteStore):
                 with visibility.Snapshot(self._main, hidden, ts) as floor:
                     return _read_rows(self._main, fragment, fragment.params + [floor] * len(hidden), budget_ms)
             self._roll_back()  # ends the evaluations' transaction
+            if fragment.since is not None and self._has_no_changes(fragment.tables[0][0], fragment.since):
+                return ShardRows([[[], 0]], 1)
             return read_at(self._main, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error
         except STATEMENT_ERRORS as error:
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
+
+    def _has_no_changes(self, table: int, since: FeedScan) -> bool:
+        """Returns whether a feed has certainly nothing to report, which is cheaper to tell than to scan for."""
+        live = self.table(table)
+        if live is None or live.kind != EntryKind.TABLE or since.part != FeedPart.ALL_CHANGES:
+            return False
+        return since.ts >= self._watermarks.horizon and self.last_change(table) <= self.read_timestamp(table, since.ts)
 
     def _has_plain_rows(self, fragment: Fragment, ts: int) -> bool:
         """Returns whether a read can skip `read_at` and its look-ups in the file. That needs an ordinary query over
