@@ -32,6 +32,8 @@ from txstore.protocol.requests import Result, Value
 # This matches the characters before the first wildcard of a LIKE pattern, or enough of them to bound an index.
 _FIXED_START = re.compile(r"(?:[^\\%_]|\\.){0,200}", re.DOTALL)
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
+_PARAMETERS = re.compile(r"\?\d+(?:, \?\d+)*+")
+_UNCHANGED_TYPES = frozenset((int, str, bytes))  # the engine returns such a parameter as it is
 
 
 class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
@@ -218,8 +220,19 @@ class ComputeValues(msgspec.Struct, array_like=True, tag="compute"):
         return len(self.texts.current)
 
     def run(self, _: object = None) -> list[Value]:
+        if (positions := _parameters_in(self.texts.current)) is not None:
+            chosen = [self.values[position] for position in positions]
+            if _UNCHANGED_TYPES.issuperset(map(type, chosen)):
+                return chosen
         scalars = [None if isinstance(value, list) else value for value in self.values[: self.texts.values]]
         return evaluate(self.texts.current, scalars)
+
+
+def _parameters_in(expressions: str) -> list[int] | None:
+    """Returns the positions of the parameters that are listed, or None if there is any other expression."""
+    if _PARAMETERS.fullmatch(expressions) is None:
+        return None
+    return [int(number) - 1 for number in expressions[1:].split(", ?")]
 
 
 class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
