@@ -24,6 +24,7 @@ from nodes.core.txn.messages import (
     StepResponse,
     WaitGraphRequest,
 )
+from nodes.core.txn.pacing import ScanPacer
 from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.copy_requests import copy_out
 from nodes.gateway.deadlocks import DeadlockHandler
@@ -115,6 +116,7 @@ class Gateway(Services):
         self._sweeper = StagedEntrySweeper(self)
         self._temp_sweeper = TemporarySweeper(self)
         self._converter = CatalogConverter(self)
+        self._pacer = ScanPacer()
         self._heartbeats = HeartbeatSender(self)
         self.handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
@@ -259,15 +261,17 @@ class Gateway(Services):
 
     def tick(self) -> None:
         """Lets every part resend its messages and check its deadlines. The node calls it once per tick."""
-        self.attempts.tick()
+        attempts = self.attempts
+        if self._pacer.is_due(len(attempts.running) + len(attempts.sessions) + len(self.interactive.open)):
+            attempts.tick()
+            self.interactive.tick()
+            self._deadlocks.report()
         self.reads.tick()
         self.rpc.tick()
-        self.interactive.tick()
         self._deadlines.tick()
         self._sweeper.tick()
         self._temp_sweeper.tick()
         self._converter.tick()
-        self._deadlocks.report()
         self.spool.tick()
         self.table_cache.tick()
         self.table_statistics.tick()

@@ -15,6 +15,8 @@ from nodes.gateway.sessions.store import advisory_locks
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+from tests.sim.test_call_budgets import counting_calls
+from tests.support.tiers import long
 from txstore.errors import TooManyRequests
 
 pytestmark = pytest.mark.slow
@@ -56,6 +58,31 @@ def test_those_who_wait_for_a_row_keep_nobody_out() -> None:
         check_others_are_served(server, waiters)
         holder.run("COMMIT")
         assert all("UPDATE 1" in session.answers() for session in waiters)
+
+
+@pytest.mark.parametrize("sql", [ADD, long(f"BEGIN; {ADD}; COMMIT")])
+def test_a_long_queue_makes_neither_the_ticks_nor_the_commits_much_dearer(sql: str) -> None:
+    def count_calls(server: SimServer, waiters: int) -> tuple[int, float]:
+        """Returns the calls for a second of waiting, and for each commit."""
+        holder, *sessions = [server.connect() for _ in range(1 + waiters)]
+        holder.run(f"BEGIN; {ADD}")
+        for session in sessions:
+            session.send(sql)
+        server.idle(2 * SECOND)
+        with counting_calls() as waiting:
+            server.idle(SECOND)
+        with counting_calls() as committing:
+            holder.run("COMMIT")
+            assert all("UPDATE 1" in session.answers() for session in reversed(sessions))
+        return waiting.total(), committing.total() / waiters
+
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        server.connect().run(sql, sql)  # makes the plan
+        few_waiting, few_committing = count_calls(server, 8)
+        many_waiting, many_committing = count_calls(server, 200)
+    assert many_waiting <= 2 * few_waiting
+    assert many_committing <= 1.2 * few_committing
 
 
 def test_readers_who_wait_for_a_commit_keep_nobody_out() -> None:

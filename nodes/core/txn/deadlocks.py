@@ -24,12 +24,13 @@ from msgspec.structs import replace
 
 from nodes.core.host import GATEWAY, Host
 from nodes.core.txn.messages import Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitGraphRequest, WaitKind
+from nodes.core.txn.pacing import MAX_PERIOD_TICKS, ScanPacer
 from txstore.protocol import ids
 
 DETECTOR_GROUP = "c1"
-REPORT_TTL_TICKS = 20  # a report that is not renewed for this long is forgotten
+REPORT_TTL_TICKS = MAX_PERIOD_TICKS + 10  # a report that is not renewed for this long is forgotten
 RETRY_TICKS = 4  # after this long, a request or a remedy counts as lost
-EAGER_EDGES = 200  # a larger graph is searched every RETRY_TICKS, and not after each report
+EAGER_EDGES = 200  # a larger graph is searched only at some ticks, and not after each report
 MAX_SEARCHED_EDGES = 5_000  # a search goes on to further cycles until it has looked at this many
 
 
@@ -61,6 +62,7 @@ class DeadlockDetector:
         self._remedied: dict[WaitEdge, int] = {}  # edges that should vanish soon, with the tick of the remedy
         self._round = first_round
         self._asked_at = 0
+        self._pacer = ScanPacer()
         self._unanswered: set[Reporter] = set()
         self._suspects: list[Cycle] = []  # the cycles that this round has to confirm
         self._repeated: set[WaitEdge] = set()  # the edges in the answers to this round
@@ -76,7 +78,7 @@ class DeadlockDetector:
             self._repeated.update(report.edges)
         if not self._unanswered:
             self._end_round()
-            if sum([len(edges) for _, edges in self._reports.values()]) <= EAGER_EDGES:
+            if self._count_edges() <= EAGER_EDGES:
                 self._begin_round()
 
     def tick(self) -> None:
@@ -90,7 +92,11 @@ class DeadlockDetector:
             if now - arrived_at < REPORT_TTL_TICKS
         }
         self._end_round()
-        self._begin_round()
+        if self._count_edges() <= EAGER_EDGES or self._remedied or self._pacer.is_due(self._count_edges()):
+            self._begin_round()
+
+    def _count_edges(self) -> int:
+        return sum([len(edges) for _, edges in self._reports.values()])
 
     def _begin_round(self) -> None:
         self._round += 1

@@ -45,6 +45,7 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
+from nodes.core.txn.pacing import ScanPacer
 from nodes.core.txn.participant import lock_planning, needless_waits
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.end_batching import EndTxnBatcher
@@ -103,6 +104,8 @@ class Participant:
         self.max_seen_ts = state.largest_ts
         self._granted: deque[bytes] = deque()  # the transactions that have got their locks, and wait for `run`
         self._running = False
+        self._orphan_pacer = ScanPacer()
+        self._wound_pacer = ScanPacer()
         self.on_wait: Callable[[], None] = lambda: None  # a step has begun to wait for a lock
         # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
         # prepares, asks the commit group, and is aborted.
@@ -624,20 +627,26 @@ class Participant:
                 self._granted.extend(self.locks.unreserve(priority))
         if not self.active:
             return
-        self.interactive.tick()
+        if self._orphan_pacer.is_due(len(self.active)):
+            self.interactive.tick()
+        self._enforce_deadlines(now)
+        if now % WOUND_AGAIN_TICKS == 0 and self._wound_pacer.is_due(self.locks.waiter_count):
+            self.wound_again(self.locks.waiting())
+            self._end_needless_waits()
+        self.run()
+
+    def _enforce_deadlines(self, now: int) -> None:
+        """Runs at each tick, so that a refusal reaches its gateway before that gives up on the outcome."""
         for active in [
             running for running in self.active.values() if running.deadline <= now and running.state in ABORTABLE
         ]:
             if self.active.get(active.txn) is active and active.state in ABORTABLE:
                 self._end(active, RefusalCause.TIMED_OUT, self.locks.blocker_of(active.txn))
-        for active in [running for running in self.active.values() if running.has_waited_too_long(now)]:
+        limited = [running for running in self.active.values() if running.lock_timeout_ms]
+        for active in [running for running in limited if running.has_waited_too_long(now)]:
             blocker = self.locks.blocker_of(active.txn) if active.state == ActiveState.LOCKING else None
             if blocker is not None and not self._waits_only_for_disks(active.txn):
                 self._fail_wait(active, self.row_locker.timed_out(active, blocker))
-        if now % WOUND_AGAIN_TICKS == 0:
-            self.wound_again(self.locks.waiting())
-            self._end_needless_waits()
-        self.run()
 
     def _end_needless_waits(self) -> None:
         """Lets those try again who have waited for a row's writer, if the holders that remain have only locked it."""

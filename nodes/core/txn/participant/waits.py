@@ -10,15 +10,15 @@ from nodes.core.host import Host
 from nodes.core.locks import Resource
 from nodes.core.txn.deadlocks import DETECTOR_GROUP
 from nodes.core.txn.messages import WaitEdge, WaitGraph, WaitKind
+from nodes.core.txn.pacing import ScanPacer
 from nodes.core.txn.participant.active_txn import ActiveTxn
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.snapshot_reads import LeaderReads
 from txstore.protocol import ids
 
 # With up to this many waiters, a step's new wait is reported at once. A one-shot request's wait is left to the periodic
-# report. That is sent every tick, with one more tick of pause for each FEW_WAITERS, up to MAX_PAUSE_TICKS.
+# report (pacing.py).
 FEW_WAITERS = 16
-MAX_PAUSE_TICKS = 8
 MAX_EDGES = 2_000  # the waiters share this many, but each has at least one
 MAX_KEY_BYTES = 200  # the key only serves the error message
 
@@ -31,6 +31,7 @@ class WaitReporter:
         self._locks = participant.locks
         self._reads = reads
         self._host = host
+        self._pacer = ScanPacer()
         participant.on_wait = self._on_wait
 
     def _on_wait(self) -> None:
@@ -39,7 +40,7 @@ class WaitReporter:
 
     def tick(self) -> None:
         count = self._locks.waiter_count
-        if (count or self._reads.waiting) and self._host.now % min(1 + count // FEW_WAITERS, MAX_PAUSE_TICKS) == 0:
+        if (count or self._reads.waiting) and self._pacer.is_due(count):
             self.report()
 
     def report(self, round: int = 0) -> None:
