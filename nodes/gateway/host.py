@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Protocol
 
 import msgspec
@@ -85,10 +85,11 @@ class GatewayHost(Protocol):
         Returns None if the replica cannot apply its log up to `chosen` now, or if the read fails.
         """
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         """Returns whether a wait for the store, which began at the tick `begun_at`, must end.
 
         That is so at the tick `deadline`, or earlier after a lasting loss of a majority (nodes/replicas/outages.py).
+        A wait that names its `shards` outlasts that of any other user shard.
         """
 
     def explain_timeout(self, group: str) -> str:

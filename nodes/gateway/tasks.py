@@ -121,7 +121,8 @@ class Deadlines:
         """Forgets the futures that are done, and ends those whose deadline has come."""
         host = self._host
         self.waiting = [wait for wait in self.waiting if not wait[0].is_done]
-        for future, _, _, what, group in [wait for wait in self.waiting if host.is_overdue(wait[1], wait[2])]:
+        overdue = [wait for wait in self.waiting if host.is_overdue(wait[1], wait[2], (wait[4],))]
+        for future, _, _, what, group in overdue:
             message = what and f"no {what} by the deadline: {host.explain_timeout(group)}; nothing happened"
             future.resolve(Unavailable(message) if message else None)
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, cast
 
 import msgspec
@@ -306,8 +306,8 @@ class Driver:
             replica.fail(error)
             return None
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
-        return self.now >= deadline or self._outages.ends_wait(begun_at)
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
+        return self.now >= deadline or self._outages.ends_wait(begun_at, shards)
 
     def explain_timeout(self, group: str) -> str:
         return self.router.explain_timeout(group, self.node, self.network.is_connected)
@@ -315,7 +315,7 @@ class Driver:
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         self.router.on_leader_hint(group, refused_by, leader)
         if not leader:
-            self._outages.on_leader_missing()
+            self._outages.on_leader_missing(group)
 
     def on_retired(self, shard: str) -> None:
         self.placement.on_retired(ids.group_code(shard))

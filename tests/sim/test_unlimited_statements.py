@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS
+from nodes.replicas import outages
 from nodes.replicas.outages import OUTAGE_MS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import lockstep, roles_sql
@@ -25,7 +28,7 @@ ADD = "UPDATE t SET n = n + 1 WHERE id = 1"
 WAITERS = [ADD, f"BEGIN; {ADD}; COMMIT", f"BEGIN; SAVEPOINT a; {ADD}; COMMIT"]
 
 
-def test_statements_wait_for_a_lock_for_over_a_minute() -> None:
+def test_statements_wait_for_a_lock_for_over_a_minute_even_if_another_shard_is_down() -> None:
     with lockstep(*SETUP) as cluster:
         server = SimServer(cluster)
         holder, *waiters = [server.connect() for _ in range(1 + len(WAITERS))]
@@ -33,7 +36,11 @@ def test_statements_wait_for_a_lock_for_over_a_minute() -> None:
         holder.run(f"BEGIN; {ADD}")
         for session, sql in zip(waiters, WAITERS, strict=True):
             session.send(sql)
-        server.idle(OUTAGE_MS * MS + 5 * SECOND)
+        cluster.run(SECOND)
+        names = server.driver.shards.names
+        down = next(name for name in names if not cluster.leader_of(name).machine.leadership.participant.active)
+        with patch.object(outages, "seems_available", lambda host, group: group != down):
+            server.idle(OUTAGE_MS * MS + 5 * SECOND)
         assert not any(session.has_answered for session in waiters)
         holder.run("COMMIT")
         assert all("UPDATE 1" in session.answers() for session in waiters)

@@ -55,7 +55,7 @@ class Finish(IntEnum):
 
 
 class RestartStep(IntEnum):
-    """What an empty step does with the transaction's locks."""
+    """This tells a shard what an empty step does with the transaction's locks."""
 
     NONE = 0
     RELEASE = 1  # gives up the locks of the statement, as after a deadlock

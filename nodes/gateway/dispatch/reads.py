@@ -186,7 +186,7 @@ class LeaderRead:
     def tick(self) -> None:
         """Fails the read at its deadline. Until then it resends the unanswered parts to new or silent leaders."""
         now = self._host.now
-        if self._host.is_overdue(self._begun_at, self._deadline):
+        if self._host.is_overdue(self._begun_at, self._deadline, self._parts):
             self._end(Unavailable(f"{self._explain_timeout()}; it was a read, nothing was changed"))
         elif self._is_latest or (self._ts and not self._is_at_followers):
             for shard, part in self._parts.items():

@@ -129,7 +129,11 @@ async def attempt_in_steps(
         if isinstance(failure, StalePlan):
             raise failure
         has_time_left = gateway.host.now < deadline
-        if failure.cause == RefusalCause.ENDED and has_time_left and gateway.host.is_overdue(begun_at, deadline):
+        if (
+            failure.cause == RefusalCause.ENDED
+            and has_time_left
+            and gateway.host.is_overdue(begun_at, deadline, session.shards)
+        ):
             return Unreachable(list(session.shards) or [ORACLE_GROUP])  # a majority is lost, so no retry can help
         return Aborted(failure)
     ended = Future[Any]()

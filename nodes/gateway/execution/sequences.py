@@ -208,7 +208,7 @@ class SequenceAllocator:
         shard = sequences.shard_of(sequence, host.shards)
         fragments = sequences.fragments_of(sequence, update)
         begun_at = host.now
-        while not host.is_overdue(begun_at, deadline):
+        while not host.is_overdue(begun_at, deadline, (shard,)):
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
             shard = sequences.shard_of(sequence, host.shards)  # it may have split

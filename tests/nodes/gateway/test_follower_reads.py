@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 import pytest
@@ -78,7 +78,7 @@ class FakeHost:
     def send(self, node: int, target: str, message: Any) -> None:
         self.sent.append((node, target, message))
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         return self.now >= deadline
 
     def to_leader(self, group: str, message: Any) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from datetime import UTC, datetime
 from typing import Any
 
@@ -58,7 +59,7 @@ class FakeHost:
     def explain_timeout(self, group: str) -> str:
         return f"{group} is silent"
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         return self.now >= deadline
 
     def to_leader(self, group: str, message: Any) -> int:

@@ -3,6 +3,7 @@ node."""
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any
 
 import pytest
@@ -39,7 +40,7 @@ class FakeHost:
     def send(self, node: int, target: str, message: Any) -> None:
         self.sent.append((node, message))
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         return self.now >= deadline
 
     def to_leader(self, group: str, message: Any) -> int:

@@ -18,7 +18,7 @@ it while waiting on another shard would hold up all others.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from enum import IntEnum, auto
 from typing import Any, NamedTuple, Protocol
 
@@ -75,7 +75,7 @@ class Sender(Protocol):
     def leader_of(self, group: str) -> int:
         """Returns the node number of the group's presumed leader, or 0."""
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         """Returns whether a wait must end: at the tick `deadline`, or earlier after a lasting loss of a majority."""
 
     def send(self, node: int, target: str, message: Any) -> None: ...
@@ -417,7 +417,7 @@ class Attempt:
 
     def tick(self) -> None:
         """Ends the attempt at its deadline, and until then resends the messages that are due."""
-        if self.state != AttemptState.DONE and self._sender.is_overdue(self.begun_at, self.deadline):
+        if self.state != AttemptState.DONE and self._sender.is_overdue(self.begun_at, self.deadline, self._parts):
             self._on_deadline()
         elif self.state == AttemptState.EXECUTING:
             for shard in self._pending_shards():

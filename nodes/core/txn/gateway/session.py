@@ -350,7 +350,7 @@ class TxnSession:
             self._sender.to_leader(self._outdated_shards.pop(), UpdatePriority(self.txn, self.priority))
         if self.state != SessionState.RUNNING:
             return
-        if self._sender.is_overdue(self._step_begun_at, self._deadline):
+        if self._sender.is_overdue(self._step_begun_at, self._deadline, self._step_shards):
             silent = [shard for shard in self._step_shards if self.shards[shard].response is None]
             unanswered = ", ".join(silent) or "the oracle"
             error = ErrorInfo("aborted", f"{unanswered} did not answer by the deadline of a statement", "57014")

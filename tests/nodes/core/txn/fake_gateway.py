@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any
 
 from nodes.core.txn.gateway.attempt import Attempt, AttemptState
@@ -35,7 +36,7 @@ class FakeGateway:
         )
         self.attempt.start()
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         return self.now >= deadline
 
     def to_leader(self, group: str, message: Any) -> int:

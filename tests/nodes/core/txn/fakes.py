@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, TypeVar
 
 from nodes.constants import Constants
@@ -246,7 +246,7 @@ class FakeSender:
         self.sent: list[tuple[str, Any]] = []
         self.traced: list[tuple[str, str]] = []
 
-    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+    def is_overdue(self, begun_at: int, deadline: int, shards: Container[str] | None = None) -> bool:
         return self.now >= deadline
 
     def to_leader(self, group: str, message: Any) -> int:
