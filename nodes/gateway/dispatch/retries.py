@@ -37,17 +37,24 @@ class RetryPauses:
         self._deadline = deadline
 
     def after(self, failure: StoreError) -> Future[None]:
-        """Returns the pause before another try, which waits for a transient error to pass. Raises any other `failure`.
-
-        It also raises one near the deadline. Another try would probably time out, and hide this more telling error.
+        """Returns the pause before another try, which waits for a transient error to pass. Raises any other `failure`,
+        and one that comes too late.
         """
+        is_transient = failure.info.retryable and failure.info.outcome == TxnOutcome.DID_NOT_HAPPEN
+        if not is_transient or isinstance(failure, _LASTING) or self.is_late:
+            raise failure
+        return self.pause()
+
+    @property
+    def is_late(self) -> bool:
+        """Returns whether the deadline is near. Another try would probably time out, and hide a more telling error."""
+        return self._host.is_overdue(self._begun_at, self._deadline + 1 - 2 * MAX_PAUSE_MS // TICK_MS)
+
+    def pause(self) -> Future[None]:
+        """Returns the next pause. The first one also limits the tries to MAX_RETRY_MS from now on."""
         host = self._host
         if not self.count:
             self._deadline = min(self._deadline, host.now + MAX_RETRY_MS // TICK_MS)
-        is_transient = failure.info.retryable and failure.info.outcome == TxnOutcome.DID_NOT_HAPPEN
-        is_late = host.is_overdue(self._begun_at, self._deadline + 1 - 2 * MAX_PAUSE_MS // TICK_MS)
-        if not is_transient or isinstance(failure, _LASTING) or is_late:
-            raise failure
         longest_ms = min(FIRST_PAUSE_MS << min(self.count, 8), MAX_PAUSE_MS)
         self.count += 1
         paused: Future[None] = Future()

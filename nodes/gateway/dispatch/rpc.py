@@ -121,7 +121,7 @@ class Rpc(ABC):
         """Fails the request at its deadline. Until then it resends it to a new or silent leader."""
         now = self._host.now
         leader = self._host.leader_of(self.group)
-        if self._host.is_overdue(self._begun_at, self._deadline):
+        if self._host.is_overdue(self._begun_at, self._deadline, (self.group,)):
             self.end(None, self.timeout_error())
         elif leader and (leader != self._sent_to or now - self._sent_at >= RESEND_TICKS):
             self._send()

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 
-from nodes.gateway.dispatch.retries import MAX_RETRY_MS
+from nodes.gateway.dispatch.retries import RetryPauses
 from nodes.gateway.sessions.base.channel import Channel, OutputPosition
 from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, UserState
 from nodes.gateway.sessions.store.interrupts import NEVER
@@ -29,13 +29,10 @@ from nodes.pgwire.errors import (
 )
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError, TxnOutcome
-from txstore.protocol.timing import ExponentialDelay
 
 MAX_MEMORY_BYTES = 1 << 20  # beyond this, the recorded messages move to a temporary file
 MAX_BUFFERED_BYTES = 32 << 20  # that one transaction keeps in memory
 MAX_SPOOLED_BYTES = 1 << 30  # of all recorded messages of one user
-INITIAL_BACKOFF_S = 0.002
-MAX_BACKOFF_S = 0.25
 # Within a transaction, such errors are not `retryable` by themselves. The last one is cannot_connect_now.
 _RETRYABLE = (SERIALIZATION_FAILURE, DEADLOCK_DETECTED, "57P03")
 _HEAD = struct.Struct(">cI")  # the type of a recorded message, and the length of its body
@@ -103,8 +100,8 @@ class AutoRetry:
         self._lock_calls = 0
         self._txn_count = 0
         self._begun_at = 0  # the tick at which the first attempt began
-        self._deadline = 0.0  # for the retries, in monotonic seconds; the first conflict sets it
-        self._backoff = ExponentialDelay(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
+        self._pauses: RetryPauses | None = None  # from the first conflict on
+        self._timeout_at = 0.0  # when `statement_timeout` has passed since then, in monotonic seconds
         self._is_copying = False  # the client has already been asked for the data of COPY
         self._recorded: RecordedMessages | None = None
 
@@ -132,7 +129,7 @@ class AutoRetry:
         self._lock_calls = self._transactions.locks.lasting_calls
         self._txn_count = self._transactions.begun_count
         self._begun_at = self._transactions.requester.gateway.host.now
-        self._deadline = 0.0
+        self._pauses = None
         try:
             if saved_bytes:
                 self._update_memory_usage()
@@ -170,21 +167,17 @@ class AutoRetry:
         was_interactive = transactions.begun_count > self._txn_count
         tasks = self._user.tasks
         timeout_ms = self._settings.statement_timeout_ms
-        # Without a timeout, an error that keeps coming back is reported as it is.
-        is_lasting = not timeout_ms and 0 < self._deadline < tasks.now()
-        is_lasting |= transactions.requester.gateway.host.is_overdue(self._begun_at, NEVER)
-        if not (is_conflict and was_interactive and not is_lasting and self._rewind()):
+        if (pauses := self._pauses) is None:
+            pauses = self._pauses = RetryPauses(transactions.requester.gateway.host, self._begun_at, NEVER)
+            self._timeout_at = tasks.now() + timeout_ms / 1000
+        if not (is_conflict and was_interactive and not pauses.is_late and self._rewind()):
             return False
         self._txn_count = transactions.begun_count
-        if not self._deadline:
-            self._deadline = tasks.now() + (timeout_ms or MAX_RETRY_MS) / 1000
-            self._backoff.reset()
-        if timeout_ms and tasks.now() > self._deadline:
+        if timeout_ms and tasks.now() > self._timeout_at:
             raise timed_out()
         transactions.roll_back()
         transactions.interrupts.begin_request()
-        await transactions.interrupts.wait(tasks.timer(self._backoff.seconds))
-        self._backoff.double()
+        await transactions.interrupts.wait(pauses.pause())
         return True
 
     def _rewind(self) -> bool:
