@@ -194,7 +194,7 @@ class InteractiveTxn:
         timeout_ms: int,
         held_locks: list[str],
         callback: Respond,
-        known: RunState | None = None,
+        known: StatementRun | None = None,
     ) -> None:
         """Runs the statements atomically, and answers with their results. `known` is as in `OneShotRequest.run`."""
         if not self._begin_call(held_locks, callback):
@@ -290,15 +290,18 @@ class InteractiveTxn:
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.bound.text, begun_us, self._host.env.clock_us())
 
-    async def _run(self, statements: list[Statement], known: RunState | None, begun_us: int, deadline: int) -> Results:
+    async def _run(
+        self, statements: list[Statement], known: StatementRun | None, begun_us: int, deadline: int
+    ) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
         access = self._access
         if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
-        run = StatementRun(gateway, statements, self.user, deadline, reads_latest)
-        if known is None or access.catalog is not None or not run.adopt(known):
+        run = known
+        if run is None or not (reads_latest and access.catalog is None and run.complete(statements, deadline)):
+            run = StatementRun(gateway, statements, self.user, deadline, reads_latest)
             await run.plan(self._now_us, access.catalog)
         states = run.states
         self.record.waterfall.on_planned(text_of(states), self._host.env.clock_us() - begun_us)

@@ -3,9 +3,9 @@
 It has two makers: an SQL session (sessions/store/requests.py), and a message of any other client (remote_requests.py).
 Each admits the request, awaits `run`, and gets the reply from `reply_to`, or after a failure from `earlier_reply`.
 
-A *one-shot* request brings all statements of its transaction at once, so it owns that transaction's retries. Its
-`StatementRun` plans them, and reads one snapshot if that suffices (executor.py). Otherwise the request makes
-*attempts*, each of which tries to commit under an id of its own, in one of two ways:
+A *one-shot* request brings all statements of its transaction at once, so it decides on that transaction's retries. Its
+`StatementRun` plans them, and reads one snapshot if that suffices (executor.py). Otherwise that has the request make an
+*attempt* for each run, which tries to commit under an id of its own, in one of two ways:
 
     plan ─┬─ read one snapshot ───────────────────────────────────────────────────────┬─ reply
           ├─ attempt in a single round (single_round.py) ── check the rows ── decide ─┤
@@ -41,16 +41,17 @@ from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.multi_step import attempt_in_steps
 from nodes.gateway.execution.request_snapshot import RequestSnapshot, read_only_error
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.single_round import SingleRound, single_round
+from nodes.gateway.execution.single_round import SingleRound
 from nodes.gateway.execution.statements import Rows
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl, replay
 from nodes.gateway.failures.errors import GatewayCause, StalePlan, is_fenced
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of
-from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
+from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
@@ -190,15 +191,17 @@ class OneShotRequest:
         internal = b"" if self.online_change is None else self.online_change.internal_txn
         return [txn for txn in (self._txn, read, internal) if txn]
 
-    def run(self, statements: list[Statement], known: RunState | None = None) -> Awaitable[Outcome]:
+    def run(self, statements: list[Statement], known: StatementRun | None = None) -> Awaitable[Outcome]:
         """Runs the request's completed statements until they have read a snapshot, or have committed.
 
-        `known` is the plan of the only one, if its session has recognized the text (known_statements.py).
+        `known` has the plan of the only one, if its session has recognized the text (known_statements.py).
         """
-        self._run = run = StatementRun(self._gateway, statements, self.user, self.deadline, self.snapshot.reads_latest)
-        if known is not None:
-            run.adopt(known)
-        return run.run_alone(self.snapshot, partial(self._write, run))
+        reads_latest = self.snapshot.reads_latest
+        run = known
+        if run is None or not (reads_latest and run.complete(statements, self.deadline)):
+            run = StatementRun(self._gateway, statements, self.user, self.deadline, reads_latest)
+        self._run = run
+        return run.run_alone(self.snapshot, partial(self._commit, run), is_retry=bool(self.priority))
 
     def reply_to(self, outcome: Outcome) -> Reply:
         """Returns the reply after `run`. Raises a StoreError if the key is fenced, or belongs to another request."""
@@ -283,28 +286,25 @@ class OneShotRequest:
 
     # -- writing
 
-    async def _write(self, run: StatementRun) -> Reply | KeyRecord:
-        """Makes attempts with the plans of `run` until one commits, and returns the reply.
+    async def _commit(self, run: StatementRun, single: SingleRound | None) -> Reply | KeyRecord:
+        """Makes one attempt with the plans of `run`, in a `single` round or else in steps, and returns the reply.
 
-        Returns the key's record if an earlier request has the key. Raises StalePlan or a StoreError, after which `run`
-        may restart.
+        Returns the key's record if an earlier request has the key. Raises Restart, StalePlan or a StoreError, after
+        which `run` may restart.
         """
-        takes_steps = False
-        while True:
-            self._round = None if takes_steps else await self._choose_round(run.statements[0], run.states)
-            outcome = await self._attempt(run, self._round)
-            if isinstance(outcome, Committed):
-                return await self._reply(outcome)
-            if isinstance(outcome, KeyConflict):
-                return outcome.key_record
-            if self._needs_steps(outcome) and self.on_started is None:  # otherwise the client makes the next attempt
-                takes_steps = True
-                continue
-            if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
-                break
+        self._round = single
+        outcome = await self._attempt(run, single)
+        if isinstance(outcome, Committed):
+            return await self._reply(outcome)
+        if isinstance(outcome, KeyConflict):
+            return outcome.key_record
+        if self._needs_steps(outcome) and self.on_started is None:  # otherwise the client makes the next attempt
+            raise Restart(Reason.NEEDS_STEPS)
+        if isinstance(outcome, Aborted) and self._may_retry(outcome.refusal):
             if outcome.refusal.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
                 raise StalePlan(outcome.refusal.version)
             await self._assign_priority(self.deadline)
+            raise Restart(Reason.ABORTED)
         error = await self._error(outcome)
         if self.on_started is not None and run.may_use_pages(error):
             raise await self._leave_pages_to_client()
@@ -334,21 +334,6 @@ class OneShotRequest:
             reply.results = self._results
             reply.results_lost = False
         return reply
-
-    async def _choose_round(self, first: Statement, states: list[RunState]) -> SingleRound | None:
-        """Returns the single round of the next attempt, or None if it takes steps. Raises if it must not write."""
-        refuse_locks_on_system_tables(states, self.user)
-        if not self.snapshot.may_commit:
-            gathered = states[0].bound.gathered
-            may_write = gathered is not None and (gathered.plan.runs_code or bool(gathered.plan.sequences))
-            raise SelectWrites(first.random_seed) if may_write else SelectLocks(first.random_seed)
-        if self._host.disk_outage is not None:
-            raise StoreError.of(self._host.disk_outage)
-        # A retry already has a priority, from this gateway or from its client, and gives an inline plan its steps.
-        may_be_inline = not self.priority and self.key is None
-        if self._conditions:
-            return None
-        return await single_round(self._gateway, first, states, may_be_inline, self.deadline)
 
     async def _run_in_steps(self, run: StatementRun, announced: Future[None] | None, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
@@ -395,12 +380,7 @@ class OneShotRequest:
 
     def _needs_steps(self, outcome: AttemptOutcome) -> bool:
         """Returns whether a single round has failed for a reason that steps may overcome."""
-        error = (
-            outcome.refusal.error
-            if isinstance(outcome, Aborted) and outcome.refusal.cause == RefusalCause.FAILED
-            else None
-        )
-        return self._round is not None and error is not None and self._round.needs_steps(error)
+        return isinstance(outcome, Aborted) and self._round is not None and self._round.needs_steps(outcome)
 
     def _on_planned(self, run: StatementRun, txn: bytes, states: list[RunState]) -> None:
         """Records the plans that the attempt `txn` is about to run in steps."""
@@ -435,25 +415,12 @@ class OneShotRequest:
         if single is not None:
             record.add_locks(single.parts)
             ended: Future[AttemptOutcome] = Future()
-            wait_ms = single.lock_timeout_ms(self.statements[0].lock_timeout_ms)
-            attempt = Attempt(
-                txn,
-                self.priority,
-                single.parts,
-                deadline,
-                host,
-                self._on_votes,
-                ended.resolve,
-                lock_timeout_ms=wait_ms,
-            )
-            attempt.orders_errors = single.orders_errors
-            attempt.is_weak = single.is_weak
-            attempt.probes = single.probes and self.on_started is None  # a client's next attempt would probe again
-            attempts.begin(attempt)
+            single.probes &= self.on_started is None  # a client's next attempt would probe again
+            attempts.begin(single.attempt(txn, self.priority, deadline, host, self._on_votes, ended.resolve))
             outcome = await ended
             self.priority = attempts.running.pop(txn).priority
-            if not self._needs_steps(outcome):
-                single.record(gateway.statistics)
+            if single.accesses and not self._needs_steps(outcome):
+                gateway.statistics.record_fragments(single.accesses)
         else:
             body = partial(self._run_in_steps, run, announced)
             try:
@@ -541,7 +508,7 @@ class OneShotRequest:
         """Returns the results of the newest attempt. Those of a single round come from the `rows` of its shards."""
         if self._results is None:
             assert self._round is not None, "steps keep their results"
-            self._results = await self._round.results(self._gateway, rows, self.user, self.deadline)
+            self._results = await self._round.results_of(rows, self.user, self.deadline)
         return self._results
 
     def _record_outcome(self, record: AttemptRecord, outcome: AttemptOutcome) -> None:

@@ -269,6 +269,7 @@ class SessionSettings:
         self.application = self["application_name"][:NAME_BYTES]
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.reads_all_latest = not (self.reads_past or self[SHARD])
+        self.defaults_to_read_only = not self.reads_all_latest or self[READ_ONLY] == "on"
         # Sessions with the same scope share their known statements (nodes/gateway/sessions/short_path.py).
         self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))
         self.timeouts_ms = {name: parse_ms(self[name]) for name in _TIMEOUTS}

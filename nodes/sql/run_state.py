@@ -28,7 +28,6 @@ class RunState(msgspec.Struct):
     rows_by_table: dict[int, int] | None = None  # what it has gathered of the tables that want an index, by id
     matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
     written_keys: list[tuple[Any, ...]] | None = None  # None until they are computed (gather/keyed_writes.py)
-    failure: Any = None  # the exception of a run on the short path, until a `StatementRun` takes it over
 
     def amend(self, **changes: Any) -> GatherStatement:
         """Changes these fields of its gathered statement for all later runs, and returns the new one."""
@@ -36,8 +35,3 @@ class RunState(msgspec.Struct):
         gathered = replace(self.bound.gathered, **changes)
         self.bound = replace(self.bound, gathered=gathered)
         return gathered
-
-    def take_failure(self) -> Exception:
-        failure: Exception = self.failure
-        self.failure = None
-        return failure

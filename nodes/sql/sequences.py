@@ -7,6 +7,7 @@ what PostgreSQL keeps: the last value, and whether it was given out. So it stays
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 
 import msgspec
 
@@ -110,12 +111,17 @@ def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) ->
 
 def shard_of(sequence: TableDef, shards: ShardMap) -> str:
     """Returns the name of the shard that has the sequence's row."""
-    return f"s{KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)[1]}"
+    return f"s{_locator_of(sequence).locate([sequence.id], shards)[1]}"
+
+
+@lru_cache(maxsize=2_048)
+def _locator_of(sequence: TableDef) -> KeyLocator:
+    return KeyLocator(sequence, (0,), 1)
 
 
 def locks_of(sequence: TableDef) -> list[Lock]:
     """Returns the locks for writing the sequence's row."""
-    keys = KeyLocator(sequence, (0,), 1)
+    keys = _locator_of(sequence)
     return keys.locks(Lock(sequence.id, b"", LockMode.IX), keys.path([sequence.id]), LockMode.IX, LockMode.X)
 
 

@@ -10,7 +10,6 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.execution.known_statements import ReadRun
 from nodes.gateway.tasks import Future
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.reports.workload import WorkloadReport
@@ -152,22 +151,16 @@ def test_a_statement_timeout_is_counted_as_such(server: SimServer, texts: list[s
 
 @pytest.mark.parametrize("timeout_ms", ["100", "700"], ids=["on the short path", "in the general way"])
 def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: str) -> None:
-    def time_out(read: ReadRun, deadline: int) -> Future[None]:
+    def never_answer(parts: object, deadline: int, *arguments: object) -> Future[None]:
         ended = Future[None]()
-        server.driver.env.call_later(
-            (deadline - server.driver.now) * TICK_MS, lambda: ended.resolve(Unavailable("late"))
-        )
+        wait_ms = (deadline - server.driver.now) * TICK_MS
+        ended.cancellers.append(server.driver.env.call_later(wait_ms, lambda: ended.resolve(Unavailable("late"))))
         return ended
-
-    def never_answer(*arguments: object) -> Future[None]:
-        unanswered = Future[None]()
-        unanswered.cancellers.append(lambda: None)
-        return unanswered
 
     session = server.connect(statement_timeout=timeout_ms)
     query = "SELECT balance FROM accounts WHERE id = 1"
     run(session, query)
     before = Counter(server.driver.counts.outcomes[RequestKind.READ])
-    with patch.object(ReadRun, "start", time_out), patch.object(server.driver.gateway.reads, "read", never_answer):
+    with patch.object(server.driver.gateway.reads, "read", never_answer):
         assert run(session, query) == ["57014"]
     assert Counter(server.driver.counts.outcomes[RequestKind.READ]) - before == {"timed_out": 1}

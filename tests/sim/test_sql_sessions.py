@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from random import Random
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -15,7 +16,6 @@ from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.txn.messages import Execute, Finished
 from nodes.gateway.execution.ddl import changer
 from nodes.gateway.execution.executor import Executor
-from nodes.gateway.execution.known_statements import ReadRun
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
@@ -23,6 +23,7 @@ from nodes.gateway.sessions.manager import SILENT_MS
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
+from nodes.sql.run_state import RunState
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.orders import Operator
@@ -30,6 +31,7 @@ from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
 from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 from txstore.errors import SnapshotTooOld, Unavailable
 from txstore.protocol import relay
+from txstore.protocol.requests import Results
 
 pytestmark = pytest.mark.slow
 
@@ -152,16 +154,23 @@ def test_the_error_of_a_known_read_is_reported_without_a_second_run(begin: str) 
 @reads
 @pytest.mark.parametrize("begin", ["SELECT", "BEGIN"])
 def test_a_known_read_that_is_stale_or_slow_is_restarted(sql: str, begin: str) -> None:
+    run = Executor.run
+
+    def run_or_fail(failure: Exception, executor: Executor, states: list[RunState]) -> Awaitable[Results]:
+        if not executor.may_use_postgres:
+            raise failure
+        return run(executor, states)
+
     with two_sessions() as (_, reader, _):
         reader.run(begin)
         for failure in (StalePlan(0), Unavailable("no rows by the deadline")):
             assert on_short_path(reader, sql) == only(0)
             with (
-                patch.object(ReadRun, "start", AsyncMock(side_effect=failure)) as first_run,
+                patch.object(Executor, "run", autospec=True, side_effect=partial(run_or_fail, failure)) as runs,
                 patch.object(SessionRunner, "run", side_effect=AssertionError),
             ):
                 assert reader.run(sql) == only(0)
-            assert first_run.call_count == 1
+            assert [call.args[0].may_use_postgres for call in runs.call_args_list] == [False, True]
 
 
 # -- interrupts

@@ -152,7 +152,7 @@ class LeaderRead:
             return
         self._ts = message.ts or self._ts  # the leader chooses the timestamp of a LATEST read
         part.rows = message.rows
-        if all(shard_read.rows is not None for shard_read in self._parts.values()):
+        if all([shard_read.rows is not None for shard_read in self._parts.values()]):  # noqa: C419
             self._end(None)
 
     def on_refused(self, message: SnapshotRefused) -> None:

@@ -4,7 +4,7 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 
     UPDATE orders SET data = data || '{"paid": true}' WHERE customer_id = 7
 
-1. *Plan.* Its `InteractiveTxn` makes a `StatementRun`. That adopts the plan which the session knows for this text, or
+1. *Plan.* A `StatementRun` has the plan from its session, if that knows the text (known_statements.py). Otherwise it
    has the text bound to a cached or a new one (statements.py). `StatementRun.run` then chooses a way to search. The
    statement names no primary key, so `Searcher` reads a snapshot, and locks only the changed rows (isolation.py).
 2. *Choose.* There are three evaluators, and `Executor` takes the first that can run it:
@@ -21,10 +21,16 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 4. *Restart.* Another transaction has changed one of the orders meanwhile, so its shard refuses the write. The steps are
    undone, and `StatementRun._restart_in_txn` lets the statement run again in a new snapshot, with the locks it has.
 
-`StatementRun.run_alone` plans the statements of a one-shot request, and evaluates them at its snapshot
-(request_snapshot.py). If they need locks, the request first tries to send their plans with its commit
-(single_round.py), and otherwise runs them as above. A known read calls the `Executor` itself, and comes to a
-`StatementRun` only if that first run fails (known_statements.py). See docs/architecture/sql.md.
+A `StatementRun` reaches the shards in one of these ways:
+
+| called by | method | the shards |
+|---|---|---|
+| a transaction | `run` | run steps, as above |
+| a one-shot request that only reads | `run_alone` | read its snapshot (request_snapshot.py) |
+| any other one-shot request | `run_alone` | get a single round with the commit (single_round.py), or else steps |
+| a session, for a known read | `read_at_once` | read the latest rows; after a failure, it goes on in another way |
+
+See docs/architecture/sql.md.
 """
 
 from __future__ import annotations
@@ -40,10 +46,12 @@ from msgspec.structs import replace
 
 from nodes.core.limits import MAX_BYTES
 from nodes.gateway.catalog.private import PrivateCatalog
+from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import (
     LockingAccess,
     ShardAccess,
+    SnapshotAccess,
     TxnSnapshotAccess,
     across_splits,
 )
@@ -55,7 +63,7 @@ from nodes.gateway.execution.effects import (
 )
 from nodes.gateway.execution.gathering import Gathering, on_cached_tables
 from nodes.gateway.execution.index_aggregates import aggregate_behind_index
-from nodes.gateway.execution.inline_plans import as_result, run_inline_plan
+from nodes.gateway.execution.inline_plans import as_result, as_single_round, run_inline_plan
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.moving import clear_rows, move_rows, set_sequences
 from nodes.gateway.execution.read_log import ReadLog
@@ -65,20 +73,24 @@ from nodes.gateway.execution.row_set import may_use_cache
 from nodes.gateway.execution.scans import add_unions
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
+from nodes.gateway.execution.single_round import SingleRound
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, are_direct, merge_on_loop, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
+from nodes.pgwire.errors import QUERY_CANCELED
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.fragments import ShardRows
-from nodes.sql.interruptions import SelectWrites, stopped_statement
+from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.plans.pushdown import Aggregation
+from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.run_state import RunState
+from nodes.sql.schema import OnCommit
 from nodes.workers.tasks import results_too_large
 from txstore.errors import NotSupported, SnapshotTooOld, StoreError, TooLarge
 from txstore.protocol.effects import Effect
@@ -98,6 +110,7 @@ _MAINTENANCE: dict[PlanKind, Callable[[Execution], Awaitable[GatherResult]]] = {
 }
 
 T = TypeVar("T")
+Commit = Callable[[SingleRound | None], Awaitable[T]]  # makes one attempt with that round, or in steps
 OnPlanned = Callable[[list[RunState]], None]
 Replay = Callable[[Statement, Recording, int, int], Awaitable[list[Effect] | ReplayFailure]]  # see replay.py
 
@@ -107,6 +120,8 @@ class StatementRun:
 
     It owns their plans, of which `states` has the latest, and their restarts. `reads_latest` is as in
     `StatementProcessor.plan`. The coroutines raise the StoreError for the client.
+
+    A session may make it from a `known` plan alone, and `complete` it when it has the statement and its deadline.
     """
 
     def __init__(
@@ -116,11 +131,12 @@ class StatementRun:
         user: int,
         deadline: int,
         reads_latest: bool = False,
+        known: RunState | None = None,
     ) -> None:
         self.statements = statements
-        self.states: list[RunState] = []
+        self.states: list[RunState] = [] if known is None else [known]
         self.now_us = 0  # the time that now() shows; outside a transaction, that of its latest plans
-        self._is_planned = False  # the next run can use `states`
+        self._is_planned = known is not None  # the next run can use `states`
         self._given = statements, self.states  # as they were before their first run in a transaction
         self._reads_latest = reads_latest
         self._gateway = gateway
@@ -129,16 +145,21 @@ class StatementRun:
         self._search: Search | None = None  # how the next run finds its rows in a transaction; None until it is chosen
         self._abandoned: list[Search] = []  # the ways that have failed
         self._outdated_snapshots = 0
+        self._failure: Exception | None = None  # of `read_at_once`, until it leads to a restart or an error
+        self._may_be_inline = True  # in a single round; an inline plan has only a request's first attempt for that
+        self._takes_steps = False  # a shard has refused the single round of these plans
 
     # -- the first plans, which the first run makes unless it gets them in one of these ways
 
-    def adopt(self, known: RunState) -> bool:
-        """Takes the plan that a session has for its only statement. Returns False if that cannot be used."""
-        if not (self._reads_latest and self._gateway.statements.adopt(known, self.statements, self._user)):
-            return False
-        self.states = [known]
-        self._is_planned = True
-        return True
+    def complete(self, statements: list[Statement], deadline: int) -> bool:
+        """Gives a known plan its statement. Returns False if it cannot be used, so that a new run must plan it.
+
+        The caller must read the latest rows, in the committed catalog.
+        """
+        self.statements = statements
+        self._deadline = deadline
+        self._reads_latest = True
+        return self._gateway.statements.adopt(self.states[0], statements, self._user)
 
     async def plan(self, now_us: int, catalog: PrivateCatalog | None) -> None:
         """Plans the statements for a transaction, which has a private `catalog` if it has changed the schema."""
@@ -157,29 +178,56 @@ class StatementRun:
 
     # -- outside a transaction
 
-    def run_alone(self, snapshot: RequestSnapshot, write: Callable[[], Awaitable[T]]) -> Awaitable[Results | T]:
+    async def read_at_once(self, deadline: int) -> Result | None:
+        """Makes the first run of a known query, which costs no request. So that run must be short: it ends at the tick
+        `deadline`, needs no PostgreSQL, and has few rows.
+
+        Returns None if it fails. The caller must then `complete` the statement, and run it in another way.
+        """
+        access = SnapshotAccess(self._gateway.reads, self._user)
+        access.mode = ReadMode.LATEST
+        executor = Executor(self._gateway, access, self._user, deadline)
+        executor.may_use_postgres = False
+        try:
+            results = await executor.run(self.states)
+        except (Restart, StalePlan, StoreError) as failure:
+            self._failure = Restart(Reason.NOT_SHORT) if _may_pass(failure) else failure
+            return None
+        result = results[0] if isinstance(results, list) else results  # a worker's results are encoded
+        # A large read restarts, so that its session counts its memory, and the table cache learns of it.
+        if isinstance(result, Result) and self.states[0].rows_read < self._gateway.host.constants.table_cache_rows:
+            return result
+        self._failure = Restart(Reason.NOT_SHORT)
+        return None
+
+    def run_alone(self, snapshot: RequestSnapshot, commit: Commit[T], is_retry: bool) -> Awaitable[Results | T]:
         """Runs the statements of a one-shot request at its snapshot, and returns one result for each.
 
-        If they need locks, it returns the outcome of `write`, which must commit the planned statements.
+        If they need locks, it returns the outcome of `commit`. `is_retry` says that the request has had an attempt.
         """
-        return with_restarts(partial(self._run_alone_once, snapshot, write), partial(self._restart_alone, snapshot))
+        self._may_be_inline = not (is_retry or snapshot.has_key)
+        return with_restarts(partial(self._run_alone_once, snapshot, commit), partial(self._restart_alone, snapshot))
 
-    async def _run_alone_once(self, snapshot: RequestSnapshot, write: Callable[[], Awaitable[T]]) -> Results | T:
+    async def _run_alone_once(self, snapshot: RequestSnapshot, commit: Commit[T]) -> Results | T:
         gateway = self._gateway
-        self.now_us = gateway.host.clock_ms() * 1000
+        if not (self._is_planned and self.now_us):
+            self.now_us = gateway.host.clock_ms() * 1000
         if not self._is_planned:
             self.states = [RunState(bound) for bound in await snapshot.plan(self.statements, self.now_us)]
             self._is_planned = True
         if not snapshot.suffices_for(self.states):
-            return await write()
+            self._check_may_commit(snapshot)
+            single = None if self._takes_steps or snapshot.has_conditions else await self._single_round()
+            self._may_be_inline = False
+            return await commit(single)
         first = self.states[0]
         if not snapshot.catalog_ts and explain.adapt_to_isolation(self.statements[0], first):
             raise Restart(Reason.TOO_LARGE)
         if len(self.statements) == 1 and snapshot.as_of is None and gateway.table_cache.replaces_pushdown(first.bound):
             await self._plan_for_cached_table(first.bound)
         access = snapshot.begin(self.states)
-        if first.failure is not None:  # the short path has made this run
-            raise first.take_failure()
+        if self._failure is not None:
+            raise self._take_failure(self._failure)
         executor = Executor(gateway, access, self._user, self._deadline, snapshot.catalog_ts)
         try:
             results = await executor.run(self.states)
@@ -188,6 +236,44 @@ class StatementRun:
             raise
         snapshot.verify(self.states, None)
         return results
+
+    def _check_may_commit(self, snapshot: RequestSnapshot) -> None:
+        """Raises a StoreError if the request must not take the locks that its statements need."""
+        refuse_locks_on_system_tables(self.states, self._user)
+        if not snapshot.may_commit:
+            gathered = self.states[0].bound.gathered
+            may_write = gathered is not None and (gathered.plan.runs_code or bool(gathered.plan.sequences))
+            seed = self.statements[0].random_seed
+            raise SelectWrites(seed) if may_write else SelectLocks(seed)
+        if (outage := self._gateway.host.disk_outage) is not None:
+            raise StoreError.of(outage)
+
+    async def _single_round(self) -> SingleRound | None:
+        """Returns the round that runs the statements with their commit, or None if they need steps."""
+        gateway = self._gateway
+        states = self.states
+        first = self.statements[0]
+        bound = states[0].bound
+        if bound.kind == PlanKind.DDL or (first.context.temp_schema and _empties_on_commit(gateway, states)):
+            return None
+        # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
+        is_weak = first.isolation is not Isolation.SERIALIZABLE
+        probes = False
+        for state in states if is_weak else ():
+            if isolation.searches_by_key(state):
+                probes = True
+            elif isolation.has_pushed_search(state.bound):
+                return None
+        single: SingleRound | None = None
+        if are_direct(states):
+            single = SingleRound(parts_of(states), partial(gateway.statements.merge, states))
+        elif bound.gathered is not None and len(states) == 1 and self._may_be_inline:
+            single = await as_single_round(gateway, states[0], bound.gathered, self._deadline)
+        if single is not None:
+            single.lock_timeout_ms = first.lock_timeout_ms
+            single.is_weak = is_weak
+            single.probes = probes
+        return single
 
     async def _plan_for_cached_table(self, pushed: BoundStatement) -> None:
         """Replaces a pushdown by a gathered plan, because only that can read this node's copy of its table."""
@@ -232,8 +318,8 @@ class StatementRun:
             executor.recorded = None
             self._outdated_snapshots = 0
             self._search = search = self._choose_search(access)
-        if self.states[0].failure is not None:  # the short path has made this run
-            raise self.states[0].take_failure()
+        if self._failure is not None:
+            raise self._take_failure(self._failure)
         earlier_effects = access.effects
         results = await searcher.run(search, self.states)
         if replay is None or executor.recorded is None:
@@ -302,6 +388,11 @@ class StatementRun:
         match reason_of(failure):
             case Reason.SNAPSHOT_TOO_OLD if snapshot.max_staleness_ms:
                 snapshot.give_up_staleness()
+            case Reason.NEEDS_STEPS:
+                self._takes_steps = True
+                return True
+            case Reason.ABORTED:
+                return True
             case Reason.NOT_SHORT:
                 pass
             case Reason.WRITES if not snapshot.may_turn_into_write:
@@ -381,7 +472,13 @@ class StatementRun:
         is_too_large = failure.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
         return is_too_large and has_search and not all(statement.in_pages for statement in self.statements)
 
+    def _take_failure(self, failure: Exception) -> Exception:
+        """Returns the failure of `read_at_once`, which stands for that of the present run."""
+        self._failure = None
+        return failure
+
     def _forget_plans(self) -> None:
+        self._takes_steps = False
         self._is_planned = False
         self._search = None
 
@@ -392,6 +489,17 @@ class StatementRun:
         self._search = None
         self._abandoned = []
         self._outdated_snapshots = 0
+
+
+def _may_pass(failure: Exception) -> bool:
+    """Returns whether this is an error that a later run may not have, such as a timeout."""
+    return isinstance(failure, StoreError) and (failure.info.retryable or failure.info.sqlstate == QUERY_CANCELED)
+
+
+def _empties_on_commit(gateway: Services, states: list[RunState]) -> bool:
+    """Returns whether the statements use a temporary table with ON COMMIT DELETE ROWS."""
+    tables = [gateway.catalog.table_of(id) for state in states for id in state.bound.entry_ids]
+    return any(table is not None and table.on_commit == OnCommit.DELETE_ROWS for table in tables)
 
 
 class Searcher:

@@ -4,34 +4,44 @@ An *inline plan* lets the gateway's event loop evaluate a small gathered stateme
 PostgreSQL. executor.py tries it first. It *falls back* to PostgreSQL if it fails, takes too
 long, or meets a value that only PostgreSQL can judge.
 
+A write that is alone in its request may need only a single round (single_round.py). An INSERT then sends its rows,
+their index entries and the locking reads of their parents. An UPDATE by key goes to its shard, which refuses it if a
+column of an index or of a foreign key would change.
+
 *Invariant*: a function that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
 """
 
 from __future__ import annotations
 
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
-from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import ShardReads, plan_check, with_grants
+from nodes.gateway.execution.single_round import BUSY_MS, SingleRound
 from nodes.gateway.execution.state import Execution
-from nodes.gateway.execution.statements import try_inline
+from nodes.gateway.execution.statements import Rows, decoded, try_inline
 from nodes.sql.fragments import ShardRows
-from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather import rows
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.inline.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.inline.searches import SelectRun, search_operators
 from nodes.sql.inline.writes import ChangeRun, InsertRun, UpdateRun
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.inline import InlineChange, InlineInsert, InlineSelect, InlineUpdate
-from nodes.sql.schema import SequenceState
+from nodes.sql.run_state import RunState
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, SequenceState
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
-from txstore.errors import ConstraintViolation, SnapshotTooOld, StoreError, internal_error
+from txstore.errors import ConstraintViolation, LockNotAvailable, SnapshotTooOld, StoreError, internal_error
 from txstore.protocol.effects import Effect, EffectKind
-from txstore.protocol.requests import Result
+from txstore.protocol.requests import Result, Results
 
 SAVEPOINT = "inline plan".ljust(64)  # no client can use so long a name
 # A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
@@ -41,6 +51,13 @@ UNIQUE_VIOLATION = "23505"
 # After an error in one of these classes of SQLSTATEs, PostgreSQL evaluates the statement: no data (a guard's
 # `expect_rows`), not supported, bad data, a violated constraint, lack of resources, and an exceeded limit.
 VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
+
+
+class _ParentRead(NamedTuple):
+    """Holds a `check` that waits for parents, and the `places` of its fragments in a round, as (shard, position)."""
+
+    check: ConstraintCheck
+    places: list[tuple[str, int]]
 
 
 async def run_inline_plan(execution: Execution, gathered: GatherStatement) -> PlanRun | None:
@@ -96,11 +113,11 @@ async def _insert(execution: Execution, access: LockingAccess, plan: InlineInser
     gathered = execution.gathered
     if gathered.plan.sequences:
         source = gateway.sequences.source_for(access)
-        drawn = await draw(source, context, gathered, reads.deadline, gathered.lock_timeout_ms)
+        drawn = await _draw(source, context, gathered, reads.deadline, gathered.lock_timeout_ms)
         execution.state.amend(drawn=drawn)
         execution.amend(drawn=drawn)
         gathered = execution.gathered
-    execution.state.effects = drawn_values(gathered)
+    execution.state.effects = _drawn_values(gathered)
     for skips_conflicts in (False, True):
         run = InsertRun(plan, gathered, context, gateway.statements.seed())
         run.skips_conflicts = skips_conflicts
@@ -169,7 +186,116 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
     return run
 
 
-async def draw(
+async def as_single_round(
+    gateway: Services, state: RunState, gathered: GatherStatement, deadline: int
+) -> SingleRound | None:
+    """Returns the round that runs the inline plan and commits, or None if the statement needs steps.
+
+    For an INSERT, it first draws the values of its sequences. They stay in the `state`, so that steps can use them.
+    """
+    plan = None if state.bound.is_explained else gathered.plan.inline_plan
+    context = ReadContext(0, gateway.host.shards)
+    single: SingleRound | None = None
+    if isinstance(plan, InlineUpdate) and plan.tries_one_round:
+        update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, context))
+        single = None if update is None else _update_round(state, update)
+    elif isinstance(plan, InlineInsert) and not gathered.plan.resolves_conflicts:
+        if gathered.plan.sequences:
+            try:  # the wait is short, because the request has no id yet by which its client could cancel it
+                drawn = await _draw(gateway.sequences, context, gathered, deadline, BUSY_MS)
+            except LockNotAvailable:
+                return None
+            gathered = state.amend(drawn=drawn)
+        single = _insert_round(state, InsertRun(plan, gathered, context, gateway.statements.seed()))
+    if single is not None:
+        single.is_inline = True
+    return single
+
+
+def _update_round(state: RunState, update: UpdateRun) -> SingleRound:
+    # The last fragment is the write itself. Those before it only guard it.
+    fragments = update.if_only_row_changes(state.bound.expect_rows)
+
+    async def results_of(answers: Rows, user: int, deadline: int) -> Results:
+        return _results(state, decoded(answers[update.shard])[-1])
+
+    single = SingleRound({update.shard: fragments}, results_of)
+    single.fallback_errors = VALUE_ERRORS
+    single.accesses = [(int(update.shard[1:]), fragments[-1])]
+    return single
+
+
+def _insert_round(state: RunState, insert: InsertRun) -> SingleRound | None:
+    gathered = insert.gathered
+    steps = try_inline(length_of(gathered.values), lambda: insert.steps(insert.evaluate()))
+    if steps is None or len(steps) != 1 or state.bound.expect_rows not in (-1, insert.row_count):
+        return None
+    state.effects = _drawn_values(gathered)
+    # One shard is enough to check that the plan is current.
+    entries = [(id, version) for _, id, version in gathered.entries]
+    next(iter(steps[0].values())).append(plan_check(entries, gathered.absent))
+    parts = with_grants(steps[0], gathered.grants)
+    parent_reads: list[_ParentRead] = []
+    # The deferred checks come last, so that an immediate one reports its error first.
+    for check in sorted(insert.checks, key=lambda check: check.timing == ConstraintTiming.DEFERRED):
+        if (read := _add_parent_read(parts, check)) is None:
+            return None
+        parent_reads.append(read)
+
+    async def results_of(answers: Rows, user: int, deadline: int) -> Results:
+        for parent_read in parent_reads:
+            _verify_parents(parent_read, answers, insert.added)
+        return _results(state, ShardRows(insert.result, insert.row_count))
+
+    single = SingleRound(parts, results_of)
+    single.needs_votes |= bool(parent_reads)  # even one shard must not commit before the gateway has seen the parents
+    single.accesses = [(int(shard[1:]), fragment) for shard, fragments in parts.items() for fragment in fragments]
+    return single
+
+
+def _add_parent_read(parts: FragmentsByShard, check: ConstraintCheck) -> _ParentRead | None:
+    """Appends the read of a foreign key's parents to the `parts`. Returns None if the check needs another round."""
+    foreign_key = check.constraint.detail
+    primary_key = set(check.parent.table.primary_key)
+    if not isinstance(foreign_key, ForeignKeyDef) or set(foreign_key.parent_columns) != primary_key:
+        return None
+    if (step := check.run()) is None or step[1].index is not None:
+        return None
+    waiting_check, read_plan = step
+    places = []
+    for shard, fragments in read_plan.parts.items():
+        part = parts.setdefault(shard, [])
+        places += [(shard, len(part) + offset) for offset in range(len(fragments))]
+        part += fragments
+    return _ParentRead(waiting_check, places)
+
+
+def _verify_parents(read: _ParentRead, answers: Rows, children: list[rows.Row]) -> None:
+    """Raises ConstraintViolation if a parent is missing. The check then asks for its `children`, which are among the
+    new rows.
+    """
+    # A fragment returns the number of its rows, and then these rows packed.
+    parents = [row[1] for shard, position in read.places for row in decoded(answers[shard])[position].rows]
+    if (step := msgspec.structs.replace(read.check, read_rows=parents).run()) is not None:
+        try:
+            msgspec.structs.replace(step[0], read_rows=[rows.pack(children)]).run()
+        except StoreError as error:
+            # A deferred check belongs to the commit.
+            error.info.statement = -1 if read.check.timing == ConstraintTiming.DEFERRED else 0
+            raise
+        raise StoreError("the check of a foreign key has not ended; nothing happened")
+
+
+def _results(state: RunState, returned: ShardRows) -> Results:
+    """Returns the results of a single round."""
+    state.row_count = returned.row_count
+    result = as_result(state.bound, returned)
+    if state.bound.gathered is not None and state.bound.gathered.session:
+        result.effects = state.effects
+    return [result]
+
+
+async def _draw(
     source: SequenceSource, context: ReadContext, gathered: GatherStatement, deadline: int, lock_timeout_ms: int
 ) -> list[SequenceState]:
     """Takes the values that an INSERT needs from its sequences, unless an earlier run has, and returns its `drawn`."""
@@ -178,7 +304,7 @@ async def draw(
     return ranges.starts
 
 
-def drawn_values(gathered: GatherStatement) -> list[Effect]:
+def _drawn_values(gathered: GatherStatement) -> list[Effect]:
     """Returns the last value that an inline INSERT has taken from each sequence, in the order of its draws."""
     plan = gathered.plan
     effects = list[Effect]()

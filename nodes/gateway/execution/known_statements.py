@@ -1,11 +1,8 @@
-"""Keeps the statements whose texts a session has sent before, and runs the simplest reads among them.
+"""Keeps the statements whose texts a session has sent before.
 
 This is the gateway's part of the *short path* of SQL sessions (docs/architecture/sql.md#short-path). For a *known*
 statement, all that does not depend on its values is ready: the role, the plan, and the description of the rows. The
-shards still check the plan and the grants. The session passes the plan on to a `StatementRun`, as `known`.
-
-A read that needs no PostgreSQL first makes a `ReadRun`, without a request or a transaction. If that fails, the
-plan's outcome has the failure, and `StatementRun` treats that like the failure of a run of its own.
+shards still check the plan and the grants. A `StatementRun` gets the bound plan, and runs it (executor.py).
 
 A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
 as `… WHERE id = 7` and `… WHERE id = 8`.
@@ -13,24 +10,16 @@ as `… WHERE id = 7` and `… WHERE id = 8`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
 from typing import Any
 
 from msgspec.structs import replace
 
 from nodes.core.limits import may_run_inline
-from nodes.gateway.dispatch.reads import ReadMode
-from nodes.gateway.execution.access import SnapshotAccess
-from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.inline_plans import MAX_FALLBACKS, RETRY_EVERY
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import TIME_BUDGET_MS, must_check_grants
-from nodes.gateway.failures.restarts import Reason, Restart
-from nodes.gateway.statistics.loops import LoopFinder
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
-from nodes.pgwire.errors import QUERY_CANCELED
-from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.literals import SplitText, split_text
 from nodes.sql.plans.bound import BoundStatement, Caller
@@ -43,7 +32,7 @@ from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
 from txstore.protocol.lexer import PADDING
-from txstore.protocol.requests import Result, Results, Statement, StatementContext, TxnState, Value
+from txstore.protocol.requests import Statement, StatementContext
 from txstore.protocol.roles import NAME_BYTES
 
 KNOWN_BYTES = 64 << 20
@@ -71,7 +60,7 @@ class KnownStatement:
         self._is_simple_read = bound.reads_only and (bound.gathered is None or _is_inline_read(bound.gathered.plan))
         self.columns = list(bound.columns)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
-        self.failures = 0  # how many of its latest `ReadRun`s in a row have failed
+        self.failures = 0  # how many of its latest reads at once in a row have failed
         self._binder = binder
         self._context = context
         self._needs_grants = needs_grants
@@ -81,8 +70,8 @@ class KnownStatement:
         self._fixed = sorted(set(range(len(sample.literals))).difference(variable, tied))
         self._fixed_literals = [sample.literals[position] for position in self._fixed]
 
-    def tries_read_run(self) -> bool:
-        """Returns whether its next run should be a `ReadRun`. One that keeps failing is tried only now and then."""
+    def may_read_at_once(self) -> bool:
+        """Returns whether to try `StatementRun.read_at_once`. One that keeps failing is tried only now and then."""
         if self.failures >= MAX_FALLBACKS and self.failures % RETRY_EVERY:
             self.failures += 1
             return False
@@ -247,50 +236,3 @@ def _is_short(bound: BoundStatement) -> bool:
 
 def _is_inline_read(plan: GatherPlan) -> bool:
     return isinstance(plan.inline_plan, InlineSelect) and not plan.sequences
-
-
-class ReadRun:
-    """The first run of a known read, without locks and without PostgreSQL. `rows_of` takes the results of `start`.
-
-    Both raise the failures of a run (failures/restarts.py). `txn` is the id of the transaction beside which it runs, or
-    "".
-    """
-
-    def __init__(self, gateway: Services, user: int, known: KnownStatement, state: RunState, txn: str) -> None:
-        self.known = known
-        self.state = state
-        self._gateway = gateway
-        self._user = user
-        self._txn = txn
-        self.begun_us = gateway.host.env.clock_us()
-
-    def start(self, deadline: int) -> Awaitable[Results]:
-        access = SnapshotAccess(self._gateway.reads, self._user)
-        access.mode = ReadMode.LATEST
-        executor = Executor(self._gateway, access, self._user, deadline)
-        executor.may_use_postgres = False
-        return executor.run_direct([self.state]) if self.state.bound.gathered is None else executor.run([self.state])
-
-    def rows_of(self, results: Results, loops: LoopFinder | None) -> list[list[Value]]:
-        """Returns the rows as texts, and counts the run, also in its session's `loops`.
-
-        A large read must restart, so that its session counts its memory, and the table cache learns of it.
-        """
-        host = self._gateway.host
-        result = results[0] if isinstance(results, list) else results  # a worker's results are encoded
-        if not isinstance(result, Result) or self.state.rows_read >= host.constants.table_cache_rows:
-            raise Restart(Reason.NOT_SHORT)
-        self.known.failures = 0
-        seconds = (host.env.clock_us() - self.begun_us) / 1e6
-        self._gateway.statistics.record_run([self.state], self._user, self._txn, seconds, is_failed=False, loops=loops)
-        host.counts.add(Tally.READ)
-        host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
-        return result.rows
-
-    def on_failed(self, failure: Exception) -> None:
-        """Leaves the failure to a `StatementRun`. An error that may pass, as a timeout may, only makes it restart."""
-        self.known.failures += 1
-        may_pass = isinstance(failure, StoreError) and (
-            failure.info.retryable or failure.info.sqlstate == QUERY_CANCELED
-        )
-        self.state.failure = Restart(Reason.NOT_SHORT) if may_pass else failure

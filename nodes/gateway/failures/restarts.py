@@ -3,9 +3,9 @@
 `with_restarts` is the loop. `StatementRun` decides on each restart, and changes what must change first
 (execution/executor.py). Steps without a plan can only give way, or meet buffered entries (`LockingAccess.start_over`).
 
-Any other failure ends the run. It may still lead to a new one, but that is no restart: a transaction may be *retried*
-as a whole (dispatch/retries.py), and a session sends a statement anew once it has what that has stopped for
-(sessions/store/runner.py).
+Any other failure ends the run. It may still lead to a new one, but that is no restart: a transaction of several calls
+may be *retried* as a whole (dispatch/retries.py), and a session sends a statement anew once it has what that has
+stopped for (sessions/store/runner.py).
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """
@@ -38,6 +38,8 @@ class Reason(Enum):
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     REPLAY_FAILED = auto()  # stored rows refuse the DDL of its code: let that code meet the error (replay.py)
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
+    NEEDS_STEPS = auto()  # a shard has refused its single round: keep the plans, and run them in steps
+    ABORTED = auto()  # its request has lost a conflict, and retries: keep the plans
     NOT_SHORT = auto()  # a known read needs PostgreSQL, more time or more memory: leave the short path
 
 

@@ -17,7 +17,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from nodes.gateway.execution.known_statements import ReadRun
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SHOWN_CHARACTERS, SqlSession
@@ -79,13 +79,15 @@ class ProtocolHandler:
             if isinstance(run, Portal):
                 await self._guarded(self._answer_planned(run))
                 if run.is_autocommit:
-                    await self._guarded(self._end_implicit_block())
-            elif not await self._short_path.answer(run):
+                    await self._guarded(self._session.end_block(commits=True))
+            elif (result := await self._short_path.read(run)) is not None:
+                self._short_path.answer(run, result)
+            else:
                 await self._guarded(self._go_on_after(run))
                 await self._guarded(self._end_implicit_block())
             await self._ready()
 
-    async def _go_on_after(self, failed: ReadRun) -> None:
+    async def _go_on_after(self, failed: StatementRun) -> None:
         await self._answer_planned(await self._short_path.portal_after(failed))
 
     def _answer_planned(self, portal: Portal) -> Awaitable[None]:
@@ -123,7 +125,8 @@ class ProtocolHandler:
             has_succeeded = await self._guarded(self._handle(kind, body))
             self._is_skipping = not has_succeeded and kind not in (QUERY, SYNC)
             if kind in (QUERY, SYNC):
-                await self._guarded(self._end_implicit_block())
+                if (block := self._session.transactions.block) is None or not block.is_explicit:
+                    await self._guarded(self._session.end_block(commits=True))
                 await self._ready()
             if self._is_skipping:
                 await self._channel.flush()
@@ -136,7 +139,7 @@ class ProtocolHandler:
             await self._session.user.check()
         await _HANDLERS[kind](self, MessageReader(body, encoding=self._session.settings.encoding))
 
-    async def _guarded(self, work: Awaitable[None]) -> bool:
+    async def _guarded(self, work: Awaitable[object]) -> bool:
         """Awaits the work, and returns whether it has succeeded. An error is sent to the client, and fails the
         transaction.
         """

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from enum import IntEnum
 
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.sessions.store.result_sets import CELL_BYTES, ResultSet
 from nodes.gateway.sessions.store.unfetched import UnfetchedRows
 from nodes.pgwire import types
@@ -16,7 +17,6 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.encodings import Encoding
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
-from nodes.sql.run_state import RunState
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 
@@ -86,7 +86,7 @@ class Portal:
         self.is_holdable = is_holdable
         self.is_autocommit = is_autocommit
         self.formats: list[int] = []
-        self.planned: RunState | None = None  # by the short path, until it runs
+        self.planned: StatementRun | None = None  # by the short path, until it runs
         self.rows: ResultSet | None = None
         self.created_at = time.monotonic_ns()
         self.is_uncommitted = True  # its transaction is still open

@@ -4,20 +4,20 @@ That saves most of the work of the *general way*, which leads through handler.py
 
 A *known statement* is a simple one whose text this node has seen before, and whose plan is ready
 (nodes/gateway/execution/known_statements.py). It comes as a Query, or as the Bind, Execute and Sync with which drivers
-run a prepared statement. It becomes a portal that has its plan, and then runs as any other statement.
+run a prepared statement. It gets a `StatementRun` with that plan (execution/executor.py).
 
-A read that needs neither a transaction nor PostgreSQL makes its first run at once, as a `ReadRun`. It becomes a portal
-only if that fails, so that `StatementRun` restarts it or reports the error (execution/executor.py).
+That run usually goes into a portal, like any other statement. But a read that needs neither a transaction nor
+PostgreSQL is first tried at once, and gets a portal only if that fails.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.execution.known_statements import ReadRun
-from nodes.gateway.failures.errors import StalePlan
-from nodes.gateway.failures.restarts import Restart
+from nodes.gateway.execution.executor import StatementRun
+from nodes.gateway.execution.known_statements import KnownStatement
 from nodes.gateway.sessions.base.channel import HEADER_BYTES
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
@@ -28,16 +28,15 @@ from nodes.pgwire.commands import CACHED_CHARACTERS, SqlCommand
 from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
-from nodes.recorders.activity import TIMED_OUT, RequestKind
-from nodes.sql.run_state import RunState
+from nodes.recorders.activity import TIMED_OUT, RequestKind, Tally
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import CommandKind
-from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
+from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement, TxnState
 from txstore.protocol.sqlcommenter import split_comment
 
-# A `ReadRun` that takes longer fails, because only a request can be cancelled, is listed as running work, and is known
-# to the deadlock detector.
+# A read at once fails after this time, because only a request can be cancelled, is listed as running work, and is
+# known to the deadlock detector.
 MAX_WAIT_MS = 500
 
 _KINDS = (CommandKind.READ, CommandKind.WRITE)
@@ -61,6 +60,8 @@ class ShortPath:
         self._params: Row = []
         self._formats: list[int] = []
         self._statement: PreparedStatement | None = None  # None for a Query
+        self._read: KnownStatement | None = None  # if it is tried at once
+        self._begun_us = 0  # of that try
         self.describes = False  # the client expects RowDescription
 
     def learn(self, command: SqlCommand, params: Row) -> None:
@@ -90,7 +91,7 @@ class ShortPath:
         is_running = block.is_explicit and not (block.is_read_only or block.is_failed)
         return is_running and session.user.account.may_write and session.transactions.is_read_committed
 
-    def find(self) -> ReadRun | Portal | None:
+    def find(self) -> StatementRun | Portal | None:
         """Returns a read or a planned portal if the next messages ask for a known statement, or else None.
 
         The first header must have arrived.
@@ -110,14 +111,14 @@ class ShortPath:
         except StoreError:  # the general way reports the error
             return None
 
-    def _find_query(self, fields: MessageReader) -> ReadRun | Portal | None:
+    def _find_query(self, fields: MessageReader) -> StatementRun | Portal | None:
         self._statement = None
         self.describes = True
         sql, comment = split_comment(fields.string())
         fields.end()
         return self._find(sql, comment, [], [])
 
-    def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | Portal | None:
+    def _find_prepared(self, fields: MessageReader, following: bytes) -> StatementRun | Portal | None:
         """Takes the fields of a Bind, and the bytes `following` it, which must be [Describe,] Execute and Sync."""
         self.describes = following == _DESCRIBE_AND_EXECUTE
         if not self.describes and not following.startswith(_EXECUTE):
@@ -132,12 +133,13 @@ class ShortPath:
             return None
         run = self._find(command.sql, statement.comment, params, bind.result_formats)
         self._sql = command.leading_comment + command.sql
-        is_outdated = isinstance(run, ReadRun) and statement.is_described and statement.columns != run.known.columns
+        is_outdated = self._read is not None and statement.is_described and statement.columns != self._read.columns
         return None if is_outdated else run
 
-    def _find(self, sql: str, comment: str, params: Row, formats: list[int]) -> ReadRun | Portal | None:
+    def _find(self, sql: str, comment: str, params: Row, formats: list[int]) -> StatementRun | Portal | None:
         """Looks up the text among the known statements, and returns what fits the session's transaction."""
         session = self._session
+        self._read = None
         block = session.transactions.block
         if block is None and not session.portals.is_empty:  # the end of the transaction may have to drop them
             return None
@@ -153,29 +155,37 @@ class ShortPath:
         self._comment = comment
         self._params = params
         self._formats = formats
+        run = StatementRun(session.gateway, [], session.user.account.id, 0, known=state)
         txn = None if block is None else block.txn
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
         is_beside = known.is_read and (block is None or (txn is not None and txn.may_read_beside(state.bound)))
-        if is_beside and formats in _TEXT_FORMATS and known.tries_read_run():
-            return ReadRun(session.gateway, session.user.account.id, known, state, "" if txn is None else txn.id)
+        if is_beside and formats in _TEXT_FORMATS and known.may_read_at_once():
+            self._read = known
+            return run
         statement = self._statement
         if statement is None and (parsed := commands.cached(session.user.account.id, sql)):
             statement = PreparedStatement(parsed[0], [])
         if statement is None:
             return None
-        portal = self._portal(statement, state, known.is_read)
+        portal = self._portal(statement, run, known.is_read)
         return None if portal.planned is None else portal
 
-    def _portal(self, statement: PreparedStatement, plan: RunState, is_read: bool) -> Portal:
-        """Returns the statement's portal, which has the `plan` unless it must take the general way."""
+    def _portal(self, statement: PreparedStatement, run: StatementRun, is_read: bool) -> Portal:
+        """Returns the statement's portal, which has the `run` unless it must take the general way."""
         portal = Portal(statement, self._params, is_autocommit=self._session.transactions.block is None)
         portal.formats = self._formats
         if not portal.is_autocommit or self._may_run_alone(portal, is_read):
-            portal.planned = plan
+            portal.planned = run
         return portal
 
-    async def portal_after(self, failed: ReadRun) -> Portal:
+    async def portal_after(self, failed: StatementRun) -> Portal:
         """Returns the portal of a read whose first run has failed. After a StoreError, its messages are gone."""
+        transactions = self._session.transactions
+        assert self._read is not None, "it was tried at once"
+        self._read.failures += 1
+        # The session then reports the timeout without a request or a transaction that would count it.
+        if transactions.block is None and transactions.interrupts.is_overdue:
+            self._session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)
         statement = self._statement
         if statement is None:
             try:
@@ -183,7 +193,7 @@ class ShortPath:
             except StoreError:
                 self._take_messages()
                 raise
-        return self._portal(statement, failed.state, is_read=True)
+        return self._portal(statement, failed, is_read=True)
 
     def _may_run_alone(self, portal: Portal, is_read: bool) -> bool:
         """Returns whether a statement outside a block is an ordinary one-shot request."""
@@ -218,40 +228,45 @@ class ShortPath:
         with suppress(TooManyRequests):
             self._session.portals.put("", portal, portal.size)
 
-    async def answer(self, read: ReadRun) -> bool:
-        """Runs a read and sends its answer, except for ReadyForQuery. Returns False if it fails."""
+    def read(self, run: StatementRun) -> Awaitable[Result | None]:
+        """Tries a read at once. `answer` must follow if it has a result, and otherwise `portal_after`."""
         session = self._session
+        host = session.gateway.host
         session.mark_active(self._sql, self._comment)
-        deadline = session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
-        try:
-            rows = read.rows_of(await read.start(deadline), session.transactions.requester.loops)
-        except (Restart, StalePlan, StoreError) as failure:
-            # The session then reports the timeout without a request or a transaction that would count it.
-            if session.transactions.block is None and session.transactions.interrupts.is_overdue:
-                session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)
-            read.on_failed(failure)
-            return False
-        channel = session.channel
-        self._leave_traces(read)
-        self._take_messages()
-        if self.describes:
-            channel.send(read.known.description)
-        channel.send(messages.text_rows(rows, UTF8))
-        channel.send(framed(b"C", f"SELECT {len(rows)}\0".encode()))
-        return True
+        self._begun_us = host.env.clock_us()
+        return run.read_at_once(host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS)
 
-    def _leave_traces(self, read: ReadRun) -> None:
-        """Leaves the session in the state in which the general way would have left it after this read."""
+    def answer(self, run: StatementRun, result: Result) -> None:
+        """Sends the answer to a read, except for ReadyForQuery."""
+        known = self._read
+        assert known is not None, "it was tried at once"
+        known.failures = 0
+        self._leave_traces(run, known)
+        self._take_messages()
+        description = known.description if self.describes else b""
+        completion = framed(b"C", f"SELECT {len(result.rows)}\0".encode())
+        self._session.channel.send(description + messages.text_rows(result.rows, UTF8) + completion)
+
+    def _leave_traces(self, run: StatementRun, known: KnownStatement) -> None:
+        """Counts the read, and leaves the session in the state in which the general way would have left it."""
         session = self._session
+        gateway = session.gateway
         block = session.transactions.block
-        if block is None or block.txn is None:
+        txn = None if block is None else block.txn
+        seconds = (gateway.host.env.clock_us() - self._begun_us) / 1e6
+        loops = session.transactions.requester.loops
+        txn_id = "" if txn is None else txn.id
+        gateway.statistics.record_run(run.states, session.user.account.id, txn_id, seconds, False, loops)
+        gateway.host.counts.add(Tally.READ)
+        gateway.host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
+        if block is None or txn is None:
             session.timeouts.stop()
             return
         block.has_queried = True
-        block.txn.note_query(self._sql, read.state, read.begun_us)
+        txn.note_query(self._sql, run.states[0], self._begun_us)
         if self._statement is not None:
             portal = Portal(self._statement, [])
-            portal.rows = ResultSet("SELECT", Result(read.known.columns), is_counted=True)
+            portal.rows = ResultSet("SELECT", Result(known.columns), is_counted=True)
             self._keep(portal)
 
 

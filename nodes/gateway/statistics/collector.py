@@ -168,6 +168,12 @@ class StatementStatistics:
                 if bound.fragments and not is_failed:
                     self.tables.record_fragment(next(iter(bound.fragments.values())), state.rows_read)
 
+    def record_fragments(self, accesses: list[tuple[int, Fragment]]) -> None:
+        """Counts the fragments of a single round, each with the number of its shard."""
+        self.record_access(accesses)
+        for _, fragment in accesses:
+            self.tables.record_fragment(fragment, 0)
+
     def record_planning(
         self, statements: list[Statement], prepared: PreparedRequest, user: int, seconds: float
     ) -> None:

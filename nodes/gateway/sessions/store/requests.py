@@ -15,6 +15,7 @@ import msgspec
 
 from nodes.core.oracle import at_ms
 from nodes.gateway.dispatch.retries import RetryPauses
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
@@ -22,7 +23,6 @@ from nodes.gateway.sessions.base.scheduler import RunQueue
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, deadline_after
-from nodes.sql.run_state import RunState
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
@@ -63,7 +63,7 @@ class Requester:
         """Runs the statements as one transaction beside those of the session."""
         return with_decoded_results(await self.start(self.new_request(statements, timeout_ms, [])))
 
-    def start(self, one_shot: OneShotRequest, known: RunState | None = None) -> Awaitable[Reply]:
+    def start(self, one_shot: OneShotRequest, known: StatementRun | None = None) -> Awaitable[Reply]:
         """Starts a request, as a task that outlives the session if it may commit. `known` is as in its `run`.
 
         The reply needs `with_decoded_results`.
@@ -73,7 +73,7 @@ class Requester:
         waiting: Awaitable[Reply] = self.wait(finished, partial(self.gateway.interrupt, one_shot))
         return waiting
 
-    async def _run(self, one_shot: OneShotRequest, known: RunState | None) -> Reply:
+    async def _run(self, one_shot: OneShotRequest, known: StatementRun | None) -> Reply:
         """Admits and runs the request. An SQL client knows nothing of retries, so this waits out transient errors."""
         snapshot = one_shot.snapshot
         pauses: RetryPauses | None = None

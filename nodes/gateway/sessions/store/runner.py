@@ -30,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.gateway.dispatch.as_of import AsOf
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.failures.restarts import mark_as_writes
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
@@ -42,7 +43,6 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.run_state import RunState
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.audit import VIA_SQL
@@ -143,7 +143,7 @@ class SessionRunner:
             return self._rows_of(command, await self._fetch(command, beside, statement))
         return await self._fetch_rows(block, command, statement, None)
 
-    def run_planned(self, command: SqlCommand, params: Params, planned: RunState) -> Awaitable[ResultSet]:
+    def run_planned(self, command: SqlCommand, params: Params, planned: StatementRun) -> Awaitable[ResultSet]:
         """Works like `run` for a statement that the short path has `planned`, and found to be allowed."""
         if (block := self._transactions.block) is not None:
             block.has_queried = True
@@ -166,7 +166,7 @@ class SessionRunner:
         )
 
     async def _fetch_rows(
-        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, known: RunState | None
+        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, known: StatementRun | None
     ) -> ResultSet:
         """Runs a statement, and prepares the reading of its further pages. Only its first run has the `known` plan."""
         scope: ReadScope
@@ -212,13 +212,13 @@ class SessionRunner:
             admission.leave(permit)
 
     def _send(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None = None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: StatementRun | None = None
     ) -> Awaitable[list[Result]]:
         """Runs a statement once, when it is its turn."""
         return self._in_turn(partial(self._start, scope, command, statement, known))
 
     def _start(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: StatementRun | None
     ) -> Awaitable[list[Result]]:
         """Runs a statement in the way that the module's table gives."""
         if isinstance(scope, TransactionBlock) and not scope.is_read_only:
@@ -241,7 +241,7 @@ class SessionRunner:
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
     async def _run_select(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: StatementRun | None
     ) -> list[Result]:
         """Runs a SELECT outside a block. It is tried as a read, but may turn out to write or lock, as in a function.
 
@@ -288,7 +288,7 @@ class SessionRunner:
         return outcome
 
     async def _read(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None = None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: StatementRun | None = None
     ) -> list[Result]:
         """Runs a query as a one-shot request. The first read chooses the snapshot of the `scope`.
 
@@ -303,7 +303,7 @@ class SessionRunner:
         return results
 
     async def _write(
-        self, statements: list[Statement], commands: Sequence[SqlCommand], known: RunState | None = None
+        self, statements: list[Statement], commands: Sequence[SqlCommand], known: StatementRun | None = None
     ) -> list[Result]:
         """Runs a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL

@@ -23,6 +23,7 @@ import msgspec
 
 from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.dispatch import as_of
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
@@ -37,7 +38,6 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
-from nodes.sql.run_state import RunState
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
@@ -167,7 +167,7 @@ class Transactions:
     # -- one-shot requests
 
     def read(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: RunState | None
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: StatementRun | None
     ) -> Awaitable[Reply]:
         """Runs a query without locks, at the snapshot of the `scope` or at one that the settings ask for.
 
@@ -186,7 +186,7 @@ class Transactions:
         return self._submit([command], partial(self.requester.start, request, known))
 
     def write(
-        self, commands: Sequence[SqlCommand], statements: list[Statement], key: str, known: RunState | None = None
+        self, commands: Sequence[SqlCommand], statements: list[Statement], key: str, known: StatementRun | None = None
     ) -> Awaitable[Reply]:
         """Runs statements that commit by themselves, with the lock fence, and under the idempotency `key` if any."""
         request = self._new_request(statements)
@@ -272,7 +272,7 @@ class Transactions:
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
     async def run_step(
-        self, block: TransactionBlock, command: SqlCommand, statement: Statement, known: RunState | None = None
+        self, block: TransactionBlock, command: SqlCommand, statement: Statement, known: StatementRun | None = None
     ) -> list[Result]:
         """Runs a statement in the block's interactive transaction, which it begins if necessary."""
         self.require_writer()  # the user may have lost that right since BEGIN
@@ -283,11 +283,7 @@ class Transactions:
         try:
             self.interrupts.begin_request()
             if (txn := block.txn) is None:
-                planner = self.requester.gateway.statements
-                if known is None:
-                    anchor, known = planner.plan_ahead(statement, self.user.account.id)
-                else:
-                    anchor = planner.only_shard(known)
+                anchor, known = self._plan_ahead(statement, known)
                 txn = await self._begin(block, anchor)
             if block.savepoints:
                 self._prepare_savepoints(block, txn, statement)
@@ -299,6 +295,14 @@ class Transactions:
         except StoreError as error:
             self._on_step_failed(block, error)
             raise command.locate_error(error) from None
+
+    def _plan_ahead(self, statement: Statement, known: StatementRun | None) -> tuple[int, StatementRun | None]:
+        """Returns the shard that a transaction's first statement will use, or 0, and its run if its plan is ready."""
+        gateway = self.requester.gateway
+        if known is not None:
+            return gateway.statements.only_shard(known.states[0]), known
+        anchor, state = gateway.statements.plan_ahead(statement, self.user.account.id)
+        return anchor, None if state is None else StatementRun(gateway, [], self.user.account.id, 0, known=state)
 
     def _on_step_failed(self, block: TransactionBlock, error: StoreError) -> None:
         """Keeps the priority for a retry, and rolls the interactive transaction back if the step was cancelled.
@@ -340,7 +344,7 @@ class Transactions:
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _run(self, txn: InteractiveTxn, statements: list[Statement], known: RunState | None) -> Future[Any]:
+    def _run(self, txn: InteractiveTxn, statements: list[Statement], known: StatementRun | None) -> Future[Any]:
         """Starts the statements in the transaction, and returns the future of their results."""
         # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
         # hold locks, because even its reads take locks, which would stop the writers.
@@ -383,11 +387,11 @@ class Transactions:
         return self.block.is_read_only if self.block is not None and self.has_begun else self._is_read_only_by_default()
 
     def _is_read_only_by_default(self) -> bool:
-        return self._must_only_read() or self.settings[guc.READ_ONLY] == "on"
+        return self.settings.defaults_to_read_only or not self.user.account.may_write
 
     def _must_only_read(self) -> bool:
         """Returns whether the session cannot write at all: it reads the past or a single shard, or its user may not."""
-        return bool(self.settings.reads_past or self.settings[guc.SHARD] or not self.user.account.may_write)
+        return not (self.settings.reads_all_latest and self.user.account.may_write)
 
     def require_writer(self) -> None:
         """Raises Forbidden unless the user may write, or Unavailable if only the store could tell."""
