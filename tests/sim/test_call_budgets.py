@@ -47,12 +47,12 @@ BUDGETS = {
     "read by a unique column": (935, [BY_UNIQUE]),
     "join by keys": (1_175, [JOIN]),
     "first rows of an index": (1_745, [NEWEST]),
-    "update by key": (1_195, [UPDATE]),
-    "save()": (1_230, [SAVE]),
-    "insert": (3_980, [INSERT]),
-    "transfer on one shard": (2_520, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "prepared updates in a block": (2_505, [PREPARED_UPDATE, PREPARED_UPDATE]),
-    "transaction of three": (6_060, [BY_KEY, UPDATE, INSERT]),
+    "update by key": (1_185, [UPDATE]),
+    "save()": (1_220, [SAVE]),
+    "insert": (3_960, [INSERT]),
+    "transfer on one shard": (2_515, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "prepared updates in a block": (2_500, [PREPARED_UPDATE, PREPARED_UPDATE]),
+    "transaction of three": (6_020, [BY_KEY, UPDATE, INSERT]),
 }
 
 
