@@ -168,9 +168,8 @@ class LockTable:
         self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
         self._linked: dict[bytes, dict[bytes, Waiter]] = {}  # the waiters by their `blocker`
-        # These are the modes that the grants since a transaction's checkpoint have replaced (None: it had no lock).
-        self._checkpoints: dict[bytes, Modes] = {}
-        # These are the same records, oldest first and up to the latest, each with the number of its statement.
+        # A transaction has a record for each checkpoint, oldest first: the number of the statement, and the modes that
+        # its grants have replaced (None: it had no lock).
         self._undo_logs: dict[bytes, list[tuple[int, Modes]]] = {}
         self._after_brief: dict[bytes, Modes] = {}  # the modes that remain when a transaction's brief locks end
         self._spilled: dict[bytes, SpilledLocks] = {}
@@ -269,26 +268,27 @@ class LockTable:
         self._spilled[txn] = SpilledLocks(None, tables)
 
     def spill(self, txn: bytes, new_file: Callable[[], LockFile]) -> None:
-        """Moves the locks of `txn` on rows and prefixes to its file, if they are too many.
-
-        Brief locks stay in memory, unless they are very many themselves. They then become lasting ones.
-        """
+        """Moves the locks of `txn` on rows and prefixes to its file, if they are too many."""
         held = self._held.get(txn, {})
         counts = self._counts.get(txn, {})
         if len(held) - len(counts) - counts.get(CATALOG_TABLE, 0) <= MAX_LOCKS:
             return
-        brief = self._after_brief.get(txn, {})
-        if len(brief) > MAX_LOCKS // 2:
-            brief = self._after_brief[txn] = {node: mode for node, mode in brief.items() if not node[1]}
-        moved: Modes = {
-            node: mode for node, mode in held.items() if node[1] and node[0] != CATALOG_TABLE and node not in brief
-        }
-        for resource in moved:
+        after_brief = self._after_brief.get(txn, {})
+        lasting: Modes = {}
+        brief: list[tuple[int, bytes, int, int]] = []
+        for resource in [node for node in held if node[1] and node[0] != CATALOG_TABLE]:
+            mode = held.pop(resource)
             counts[resource[0]] -= 1
-            self._drop_holder(txn, resource, held.pop(resource))
+            self._drop_holder(txn, resource, mode)
+            lasting[resource] = mode
+            if resource in after_brief and _is_stronger(mode, remaining := after_brief.pop(resource)):
+                lasting[resource] = remaining
+                brief.append((resource[0], resource[1], self._undo_logs[txn][-1][0], int(mode)))
         if txn not in self._spilled:
             self._spilled[txn] = SpilledLocks(new_file())
-        self._spilled[txn].add(self._by_statement(txn, moved))
+        self._spilled[txn].add(self._by_statement(txn, lasting))
+        if brief:
+            self._spilled[txn].add(brief, is_brief=True)
 
     def _by_statement(self, txn: bytes, modes: Modes) -> list[tuple[int, bytes, int, int]]:
         """Takes the nodes of `modes` out of the undo log. Returns (table, key, statement, mode) for each mode that a
@@ -311,10 +311,15 @@ class LockTable:
         undo_log = self._undo_logs.setdefault(txn, [])
         if undo_log and not undo_log[-1][1]:
             undo_log.pop()
-        replaced: Modes = {}
-        self._checkpoints[txn] = replaced
-        undo_log.append((statement, replaced))
+        undo_log.append((statement, {}))
         self._after_brief.pop(txn, None)
+        if txn in self._spilled:
+            self._spilled[txn].brief_batches.clear()
+
+    def _since_checkpoint(self, txn: bytes) -> Modes | None:
+        """Returns the latest record of the undo log, or None if `txn` has no checkpoint."""
+        undo_log = self._undo_logs.get(txn)
+        return undo_log[-1][1] if undo_log else None
 
     def roll_back(self, txn: bytes, statement: int, must_stay: Callable[[Resource], bool]) -> list[bytes]:
         """Leaves `txn` with the locks that it had before this `statement`, and those that `must_stay`."""
@@ -325,18 +330,22 @@ class LockTable:
             earlier.update(undo_log.pop()[1])
         self.checkpoint(txn, current)
         # A later rollback may still release the locks that stay.
-        self._checkpoints[txn].update(earlier)
+        undo_log[-1][1].update(earlier)
         if txn in self._spilled:
             self._spilled[txn].roll_back(statement)
         return self._weaken(txn, {node: mode for node, mode in earlier.items() if not must_stay(node)})
 
     def make_brief(self, txn: bytes) -> None:
         """Turns the locks that `txn` has taken on keys since its checkpoint into brief ones."""
-        replaced = {resource: mode for resource, mode in self._checkpoints[txn].items() if resource[1]}
+        replaced = {resource: mode for resource, mode in self._undo_logs[txn][-1][1].items() if resource[1]}
         if replaced:
             self._after_brief.setdefault(txn, {}).update(replaced)
+        if txn in self._spilled:
+            self._spilled[txn].make_brief()
 
     def release_brief(self, txn: bytes) -> list[bytes]:
+        if txn in self._spilled:
+            self._spilled[txn].release_brief(self._undo_logs[txn][-1][0])
         return self._weaken(txn, self._after_brief.pop(txn, {}))
 
     def _note_durations(
@@ -354,7 +363,7 @@ class LockTable:
     def _weaken(self, txn: bytes, modes: Modes) -> list[bytes]:
         """Lowers the locks of `txn` to these `modes`, which must not be weaker than those of its checkpoint."""
         held = self.held_by(txn)
-        replaced = self._checkpoints[txn]
+        replaced = self._undo_logs[txn][-1][1]
         weakened = [node for node, mode in modes.items() if _is_stronger(held.get(node), mode)]
         for resource in weakened:
             mode = modes[resource]
@@ -384,7 +393,8 @@ class LockTable:
         they could push it into the same deadlock each time. The caller must `unreserve` them after the tick `until`.
         """
         held = self.held_by(txn)
-        locks = {resource: held[resource] for resource in self._checkpoints.get(txn, held)}
+        replaced = self._since_checkpoint(txn)
+        locks = dict(held) if replaced is None else {resource: held[resource] for resource in replaced}
         for resource, mode in self._waiters[txn].requested if txn in self._waiters else []:
             locks[resource] = self._target(txn, resource, mode)
         self.reservations.setdefault(priority[:PRIORITY_BYTES], Reservation(txn, locks, until))
@@ -430,6 +440,8 @@ class LockTable:
 
     def has_brief(self, txn: bytes) -> bool:
         """Returns whether `release_brief` has anything to do."""
+        if txn in self._spilled and self._spilled[txn].brief_batches:
+            return True
         remaining = self._after_brief.get(txn)
         if not remaining:
             return False
@@ -501,7 +513,7 @@ class LockTable:
             for holder, held_mode in self._holders_against(resource, target, txn).items():
                 # A conflict that a rollback would not end replaces one that it would.
                 if holder not in blockers or blockers[holder][1]:
-                    mode_at_checkpoint = self._checkpoints.get(holder, {}).get(resource, held_mode)
+                    mode_at_checkpoint = (self._since_checkpoint(holder) or {}).get(resource, held_mode)
                     # A lock that is missing from the checkpoint's record has not changed since the checkpoint.
                     blockers[holder] = resource, mode_at_checkpoint is None or not CONFLICT[mode_at_checkpoint][target]
         return blockers
@@ -572,8 +584,8 @@ class LockTable:
         if nearest:
             return max(nearest, key=_RANK).txn
         for priority, reservation in self.reservations.items():
-            mode = reservation.locks.get(resource)
-            if mode is not None and CONFLICT[mode][target] and priority < waiter.priority[:PRIORITY_BYTES]:
+            reserved = reservation.locks.get(resource)
+            if reserved is not None and CONFLICT[reserved][target] and priority < waiter.priority[:PRIORITY_BYTES]:
                 return reservation.txn
         return b""
 
@@ -594,7 +606,7 @@ class LockTable:
         held = self._held.setdefault(txn, {})
         counts = self._counts.setdefault(txn, {})
         self._priorities[txn] = waiter.priority
-        replaced = self._checkpoints.get(txn)
+        replaced = self._since_checkpoint(txn)
         for resource, mode in waiter.requested:
             current = held.get(resource)
             target = mode if current is None else JOIN[current][mode]
@@ -622,7 +634,6 @@ class LockTable:
             self._spilled.pop(txn).close()
         self._counts.pop(txn, None)
         self._priorities.pop(txn, None)
-        self._checkpoints.pop(txn, None)
         self._undo_logs.pop(txn, None)
         self._after_brief.pop(txn, None)
 

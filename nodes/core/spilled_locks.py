@@ -1,8 +1,9 @@
 """Holds the locks that a large transaction has moved out of the lock table's memory (locks.py).
 
 They go to a temporary file in numbered *batches*, each lock with the statement that took it. A rollback to a savepoint
-leaves the file as it is, and only notes for each batch from which statement on its locks are void. So neither a
-rollback nor the end of the transaction takes longer with more locks.
+leaves the file as it is, and only notes for each batch from which statement on its locks are void. The end of a
+statement's brief locks is noted likewise. So neither that, nor a rollback, nor the end of the transaction takes longer
+with more locks.
 
 Only the leader has the file. Without it, the transaction counts as holding X on everything in its tables. That is the
 case if the file fails, and on a new leader until it has ended the transaction.
@@ -26,11 +27,14 @@ class SpilledLocks:
         self.tables = set(tables)
         self._file = file
         self._void_from: list[int] = []  # a statement for each batch
+        self.brief_batches: list[int] = []  # in these, the locks of the running statement end with it
 
-    def add(self, locks: Sequence[tuple[int, bytes, int, int]]) -> None:
+    def add(self, locks: Sequence[tuple[int, bytes, int, int]], is_brief: bool = False) -> None:
         """Adds a batch of (table, key, statement, mode)."""
         batch = len(self._void_from)
         self._void_from.append(_NO_STATEMENT)
+        if is_brief:
+            self.brief_batches.append(batch)
         self.tables.update([lock[0] for lock in locks])
         try:
             if self._file is not None:
@@ -54,6 +58,16 @@ class SpilledLocks:
     def roll_back(self, statement: int) -> None:
         """Gives up the locks that this statement and the later ones have taken."""
         self._void_from = [min(void_from, statement) for void_from in self._void_from]
+
+    def make_brief(self) -> None:
+        """Turns all locks that the running statement has spilled so far into brief ones."""
+        self.brief_batches = list(range(len(self._void_from)))
+
+    def release_brief(self, statement: int) -> None:
+        """Gives up the brief locks of the running `statement`."""
+        for batch in self.brief_batches:
+            self._void_from[batch] = min(self._void_from[batch], statement)
+        self.brief_batches = []
 
     def close(self) -> None:
         if self._file is not None:

@@ -758,7 +758,11 @@ class InteractiveTxns:
                 message.statements, message.timeout_ms, message.lock_timeout_ms, message.held_locks, respond
             )
         else:
-            respond(_call_at_once(transaction, message))
+            response = _call_at_once(transaction, message)
+            if message.op == TxnOp.ROLLBACK_TO and not isinstance(response, StoreError):
+                transaction.release_since(message.name, message.held_locks, respond)
+            else:
+                respond(response)
 
     def _on_answer(self, transaction: InteractiveTxn, callback: Respond, response: CallResult) -> None:
         if not transaction.is_done:

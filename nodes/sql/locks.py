@@ -77,3 +77,4 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     defers_locks: bool = False
     is_page: bool = False
     is_key_share: bool = False  # the clause is FOR KEY SHARE, for which `mode` S is stronger than needed
+    is_brief: bool = False  # as in `Lock`, for the rows of SKIP LOCKED

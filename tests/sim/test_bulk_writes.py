@@ -25,7 +25,6 @@ from tests.sim.family import Family
 from tests.sim.scripting import SqlTransaction, until
 from tests.support.tiers import long
 from txstore.errors import ConstraintViolation, StoreError
-from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation
 
@@ -67,15 +66,6 @@ class Bulk(Family):
         txn.rows(sql)
         txn.rows("SELECT count(*) FROM big")
         return txn
-
-    def roll_back_to(self, txn: SqlTransaction) -> None:
-        """Goes back to the savepoint and releases the later locks, as an SQL session does."""
-        txn.call(TxnOp.ROLLBACK_TO)
-        for driver in self.simulation.cluster.drivers():
-            if (held := driver.gateway.interactive.open.get(ids.from_text(txn.id))) is not None:
-                held.release_since("s", [], txn.responses.append)
-                driver.wake()
-        assert txn.response() == []
 
     def tries(self, sql: str) -> Any:
         """Runs a statement in a transaction of its own. Returns its rows, or the sqlstate if it fails or waits."""
@@ -158,7 +148,7 @@ def test_a_rollback_frees_its_rows_before_they_are_purged(to_savepoint: bool) ->
         txn.rows(BACKFILL)
         txn.rows("DELETE FROM big WHERE id > 150")
         if to_savepoint:
-            stage.roll_back_to(txn)
+            txn.call(TxnOp.ROLLBACK_TO)
         else:
             txn.call(TxnOp.ROLLBACK)
         assert stage.tries("UPDATE big SET n = n + 1000 WHERE id = 7 RETURNING code, n") == [[7, 1007]]
@@ -320,7 +310,7 @@ def test_two_bulk_writers_with_savepoints_share_a_table(seed: int) -> None:
                 txns[side].call(TxnOp.SAVEPOINT)
                 saved[side] = dict(changes[side])
             elif action == "back" and (earlier := saved[side]) is not None:
-                stage.roll_back_to(txns[side])
+                txns[side].call(TxnOp.ROLLBACK_TO)
                 changes[side] = dict(earlier)
             elif action != "back":
                 txns[side].call(TxnOp.COMMIT if action == "commit" else TxnOp.ROLLBACK)

@@ -17,6 +17,7 @@ from nodes.core.txn.participant.lock_planning import image_locks, locks_to_acqui
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+from tests.support.tiers import long
 
 pytestmark = pytest.mark.slow
 
@@ -173,6 +174,36 @@ def test_the_rows_that_savepoints_keep_have_a_limit() -> None:
         assert failed > LISTED_SAVEPOINTS
 
 
+def test_a_failed_exception_block_waits_for_its_rows_and_gives_them_back() -> None:
+    block = f"""DO $$ BEGIN
+        {ADD(1)};
+        BEGIN {ADD(2)}; EXCEPTION WHEN raise_exception THEN END;
+        BEGIN
+            {ADD(1)}; {ADD(3)}; PERFORM FROM t WHERE id = 4 FOR UPDATE NOWAIT;
+            PERFORM FROM plain WHERE id = 5 FOR UPDATE;
+            INSERT INTO t VALUES (7, 7, 0); INSERT INTO t VALUES (8, 6, 0);
+        EXCEPTION WHEN unique_violation THEN END;
+    END $$"""
+    with staged() as stage:
+        stage.a.run("SELECT FROM plain WHERE id = 5 FOR SHARE")
+        assert stage.waits(stage.b, block)
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["DO"]
+        assert (stage.locked(), stage.locked("plain")) == ([1, 2], [])
+        assert stage.at_once(stage.c, "INSERT INTO t VALUES (7, 7, 0), (8, 8, 0)") == ["INSERT 0 2"]
+
+
+@pytest.mark.long
+def test_code_that_catches_a_lock_error_keeps_no_lock_on_what_it_has_read() -> None:
+    block = """DO $$ BEGIN PERFORM FROM t WHERE id = 1 FOR UPDATE NOWAIT;
+        EXCEPTION WHEN lock_not_available THEN
+        UPDATE plain SET n = (SELECT count(*) FROM part) WHERE id + 0 = 2; END $$"""
+    with staged() as stage:
+        stage.a.run(ADD(1))
+        assert stage.b.run(block) == ["DO"]
+        assert (stage.locked("plain"), stage.locked("part")) == ([2], [])
+
+
 # -- writes that change nothing
 
 
@@ -213,6 +244,20 @@ def test_an_upsert_locks_the_row_that_it_does_not_update() -> None:
             "INSERT 0 0"
         ]
         assert stage.locked() == [1]
+
+
+@pytest.mark.parametrize("condition", [long("false"), "triggered"])
+def test_an_upsert_that_changes_nothing_keeps_no_lock_on_the_other_keys_that_it_proposes(condition: str) -> None:
+    with staged() as stage:
+        if condition == "triggered":
+            stage.c.run("CREATE TABLE own (id int PRIMARY KEY, code int UNIQUE, n int); INSERT INTO own TABLE t")
+            stage.c.run("CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
+            stage.c.run("CREATE TRIGGER skip BEFORE UPDATE ON own FOR EACH ROW EXECUTE FUNCTION skip()")
+        table, where = ("own", "") if condition == "triggered" else ("t", "WHERE false")
+        upsert = f"INSERT INTO {table} VALUES (1, 9), (2, 3) ON CONFLICT (id) DO UPDATE SET n = 1 {where}"
+        assert stage.a.run(upsert) == ["INSERT 0 0"]
+        assert stage.locked(table) == [1, 2]
+        assert stage.at_once(stage.c, f"INSERT INTO {table} VALUES (9, 9, 0)") == ["INSERT 0 1"]
 
 
 def test_a_search_keeps_no_lock_on_a_row_that_is_gone_after_its_wait() -> None:
@@ -326,6 +371,7 @@ def test_an_exclusion_waits_for_the_holder_of_its_key_despite_a_row_with_that_ke
         stage.c.run(f"CREATE TABLE booking (id int PRIMARY KEY, room int4range, days int4range, {exclusion})")
         book = "INSERT INTO booking VALUES ({}, '[1,1]', '{}')".format
         stage.c.run(book(1, "[1,2]"))
+        stage.a.run("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")  # only this level keeps the lock of that search
         stage.a.run(f"{book(1, '[5,6]')} ON CONFLICT (id) DO UPDATE SET days = NULL WHERE false")
         assert stage.waits(stage.b, f"{book(2, '[5,6]')} ON CONFLICT DO NOTHING")
         assert stage.a.run(f"{book(3, '[5,6]')}; COMMIT") == ["INSERT 0 1", "COMMIT"]
@@ -379,6 +425,13 @@ def test_for_key_share_holds_off_only_a_change_of_a_key(change: str) -> None:
 
 
 # -- foreign keys without an index
+
+
+def test_updating_several_parents_locks_none_of_their_children() -> None:
+    with staged() as stage:
+        assert stage.a.run("UPDATE t SET n = length(md5(n::text)) WHERE id + 0 < 4") == ["UPDATE 3"]
+        assert stage.locked("part") == []
+        assert stage.at_once(stage.c, "INSERT INTO part VALUES (4, 2, 0)") == ["INSERT 0 1"]
 
 
 def test_deleting_a_parent_leaves_the_other_children_alone() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from nodes.gateway.execution import isolation, shard_reads
 from nodes.sql.inline import evaluation
+from tests.sim.env.timeline import SECOND
 from tests.sim.family import ADD, SUM, Family
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
 from tests.support.tiers import long
@@ -207,16 +208,37 @@ def test_a_conflict_does_not_show_a_search_half_of_a_transaction(stage: Family) 
     assert upsert.result() == [[-2]]
 
 
-def test_a_search_that_keeps_meeting_changes_locks_its_range(stage: Family, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_search_that_keeps_meeting_changes_locks_its_range_until_it_ends(
+    stage: Family, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(isolation, "MAX_SNAPSHOTS", 1)
-    other, searcher = stage.transactions(2)
+    other, searcher, inserter = stage.transactions(3)
     other.rows(ADD(1))
-    searcher.blocked("UPDATE t SET a = a + 1")
+    inserter.rows("INSERT INTO t VALUES (10, 10, 0)")
+    searcher.blocked("UPDATE t SET a = a + 1 WHERE id + 0 <> 2")
     other.commit()
+    stage.simulation.cluster.run(SECOND // 2)
+    assert not searcher.responses
+    inserter.commit()
     searcher.result()
-    assert isinstance(stage.query("INSERT INTO t VALUES (10, 10, 0)", 1), StoreError)
+    stage.rows("INSERT INTO t VALUES (11, 11, 0)")
+    stage.rows(ADD(2))
     searcher.commit()
-    assert stage.rows(SUM) == [[10]]
+    assert stage.rows(SUM) == [[11]]
+
+
+def test_a_remote_rollback_to_a_savepoint_gives_back_its_locks(stage: Family) -> None:
+    txn, other = stage.transactions(2)
+    txn.rows(ADD(1))
+    txn.call(TxnOp.SAVEPOINT)
+    txn.rows(ADD(2))
+    txn.call(TxnOp.ROLLBACK_TO)
+    other.rows(ADD(2))
+    other.blocked(ADD(1))
+    txn.commit()
+    other.result()
+    other.commit()
+    assert stage.rows(SUM) == [[3]]
 
 
 def test_a_search_for_one_committed_row_waits_without_a_snapshot(

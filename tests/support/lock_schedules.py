@@ -10,6 +10,9 @@ A schedule keeps clear of these differences, in which the store waits less or se
 - PostgreSQL keeps the lock of a row for which it has waited in vain. So such a transaction commits next.
 - The store runs a statement again after its wait. So no transaction inserts a key that it has deleted.
 - A duplicate in a unique index does not wait for a change of its row's other columns. The schedule then ends.
+
+The store waits more in one case: an upsert waits for the writers of all unique keys that it proposes. So no open
+transaction has the code PROPOSED.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ Answer = list[Any]  # the rows as lists of texts, and then the command's tag; or
 SESSIONS = 4
 STEPS = 40
 KEYS = (1, 2, 3, 4)  # the last one has no row at first
+PROPOSED = 9  # a code that upserts propose without storing it, and that others then want
 TIMED_OUT = ["55P03"]
 DEADLOCK = ["40P01"]
 
@@ -59,7 +63,14 @@ SHAPES = {
         "CREATE TRIGGER pass_on BEFORE INSERT OR UPDATE ON triggered FOR EACH ROW EXECUTE FUNCTION pass_on()",
     ],
 }
-SCHEMA = [sql for statements in SHAPES.values() for sql in statements]
+# This runs a statement in an EXCEPTION block, which it rolls back if the statement fails or if it `gives_up`.
+ATTEMPT = """CREATE FUNCTION attempt(statement text, gives_up bool) RETURNS text LANGUAGE plpgsql AS $$ BEGIN
+        EXECUTE statement;
+        IF gives_up THEN RAISE 'given up'; END IF;
+        RETURN 'done';
+    EXCEPTION WHEN raise_exception OR integrity_constraint_violation THEN RETURN 'undone';
+    END $$"""
+SCHEMA = [*[sql for statements in SHAPES.values() for sql in statements], ATTEMPT]
 WITH_CHILDREN = ("parent", "cascading", "nulling")
 ROW_LOCKS = ("UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE")
 
@@ -224,7 +235,8 @@ class Schedule:
         one_row = rng.choice((f"id = {key}", f"id = {key}", f"id = {key} AND {guard}", f"id + 0 = {key} AND {guard}"))
         rows = rng.choice((guard, f"id IN ({key}, {other})", f"id IN ({key}, {other}) AND {guard}"))
         lock = f"FOR {rng.choice(ROW_LOCKS)}"
-        upsert = f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT (id) DO UPDATE SET n = {table}.n + 1"
+        on_conflict = f"ON CONFLICT (id) DO UPDATE SET n = {table}.n + 1"
+        upsert = f"INSERT INTO {table} VALUES ({key}, {new}, 0) {on_conflict}"
         steps = [
             Step(f"UPDATE {table} SET n = n + 1 WHERE {one_row}", may_stay=True),
             Step(f"UPDATE {table} SET n = n + 1 WHERE {one_row} RETURNING n", may_stay=True),
@@ -247,7 +259,13 @@ class Schedule:
                 Step(f"INSERT INTO {table} VALUES ({new}, {key}, 0) ON CONFLICT DO NOTHING", passing=["INSERT 0 0"]),
                 Step(f"{upsert} RETURNING n", may_stay=True),
                 Step(f"{upsert} WHERE false"),
+                Step(f"{upsert} WHERE {table}.{guard}"),
             ]
+        if not client.deleted:
+            existing = f"SELECT min(id), {PROPOSED}, 0 FROM {table} HAVING count(*) > 0"
+            steps.append(Step(f"INSERT INTO {table} {existing} {on_conflict} WHERE false"))
+        if not client.is_in_block:
+            steps.append(Step(f"INSERT INTO {table} VALUES ({new}, {PROPOSED}, 0)"))
         if table in WITH_CHILDREN:
             steps += 2 * [
                 Step(f"INSERT INTO {table}_child VALUES ({new}, {key}, 0)"),
@@ -258,6 +276,8 @@ class Schedule:
         step = rng.choice(steps)
         if step.sql.startswith(f"DELETE FROM {table} ") and client.is_in_block:
             client.deleted.add(key)
+        if rng.random() < 0.25 and step.passing is None:
+            return Step(f"SELECT attempt('{step.sql}', {rng.random() < 0.7})")
         return step
 
     # -- running

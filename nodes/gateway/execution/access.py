@@ -9,6 +9,7 @@ decides what they mean:
 | `SnapshotAccess` | reads at one timestamp, without locks |
 | `LockingAccess` | is a step of a transaction. This class also has the transaction's state in the gateway |
 | `TxnSnapshotAccess` | reads a snapshot together with the transaction's own writes |
+| `BriefLockAccess` | is a step whose locks end with the statement, in place of such a read |
 | `LatestAccess` | is a step that ignores the transaction's snapshot, for the checks of constraints |
 | `CheckingAccess` | is a step of writes that ends with such checks |
 | `PreparingAccess` | is the step that also prepares the transaction |
@@ -20,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
+from hashlib import blake2b
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -71,7 +73,7 @@ MAX_DEFERRED_BYTES = 128 << 20  # of the keys that wait for a check; about 25 mi
 # interrupt a long chain.
 MAX_ROUNDS_AT_ONCE = 8
 MAX_REFRESHED_RANGES = 1_000  # `refresh` asks a shard's event loop to compare at most this many
-MAX_NOTED_LOCKS = 20_000  # beyond these a statement forgets its locks, so `refresh` compares their rows too
+MAX_NOTED_LOCKS = 20_000  # beyond these a statement notes one digest for the locks of each fragment
 MAX_BUFFERED_ENTRIES = 100  # a transaction that has buffered this many index entries buffers no more
 MAX_COLOCATED_ROWS = 20  # the rows of a larger transaction should spread over all shards
 
@@ -367,15 +369,24 @@ class LockingAccess(ShardAccess):
         rows = await running
         known = len(self.statement_locks)
         for fragments in parts.values():
-            self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
+            for fragment in fragments:
+                self._note_locks(_locks_on_existing(fragment))
             # A first fragment without SQL is a plan check. After the snapshot was taken, it locks tables that the
             # statement's code has reached only since then.
             if ts and fragments and not fragments[0].sql:
-                self.statement_locks.update([(lock.table, lock.key, lock.mode) for lock in fragments[0].locks])
+                self._note_locks([(lock.table, b"", lock.mode) for lock in fragments[0].locks if not lock.key])
         self.locks_gained += len(self.statement_locks) - known
-        if len(self.statement_locks) > MAX_NOTED_LOCKS:
-            self.statement_locks.clear()
         return rows
+
+    def _note_locks(self, locks: list[tuple[int, bytes, LockMode]]) -> None:
+        """Adds a fragment's locks to `statement_locks`. A digest takes less memory, and shows a repeated run as well
+        that it has got nothing new. No table has the id 0.
+        """
+        if len(self.statement_locks) < MAX_NOTED_LOCKS:
+            self.statement_locks.update(locks)
+        elif not self.statement_locks.issuperset(locks):
+            digest = blake2b(msgspec.msgpack.encode(locks), digest_size=16).digest()
+            self.statement_locks.add((0, digest, LockMode.S))
 
     def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
         """Runs a step that takes no notice of the snapshot, as the checks of constraints must."""
@@ -790,6 +801,25 @@ class LatestAccess(ShardAccess):
         return self._locking.run_on_latest(parts, deadline)
 
 
+class BriefLockAccess(ShardAccess):
+    """Serves the searches of a statement for which no snapshot will do. They read the latest rows, and hold off their
+    writers until the statement ends.
+    """
+
+    def __init__(self, locking: LockingAccess) -> None:
+        self.takes_locks = True
+        self._locking = locking
+
+    def run(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
+        step = {shard: list(map(_with_brief_locks, fragments)) for shard, fragments in parts.items()}
+        return self._locking.run_on_latest(step, deadline)
+
+
+def _with_brief_locks(fragment: Fragment) -> Fragment:
+    """Returns a read that keeps only its intention locks. A plan check keeps its table's definition by such a one."""
+    return replace(fragment, locks=[replace(lock, is_brief=not lock.is_intention) for lock in fragment.locks])
+
+
 class CheckingAccess(ShardAccess):
     """Serves one step whose fragments end with the `checks` on each shard. These read the latest rows."""
 
@@ -820,11 +850,18 @@ class TxnSnapshotAccess(ShardAccess):
     """Reads one snapshot together with a transaction's own writes, and takes no locks.
 
     Those writes are in the memory of the shards' leaders, so a fragment that may meet them runs as a step. A snapshot
-    read without SQL precedes it, and waits for the transactions that may commit below the timestamp."""
+    read without SQL precedes it, and waits for the transactions that may commit below the timestamp.
+
+    `isolation.SnapshotSearch` must `refresh` it in the end if it `has_several_queries`. If it `has_sought_conflicts`,
+    a duplicate that this has missed is a reason for that too.
+    """
 
     def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
         self._snapshot = snapshot
         self.locking = locking
+        self.has_several_queries = False
+        self.has_sought_conflicts = False
+        self._locks_gained = locking.locks_gained
         # These are the locks that its reads would have taken, by shard, as (table, key, mode). `refresh` needs them.
         self._searched: dict[str, set[tuple[int, bytes, LockMode]]] = {}
 
@@ -876,13 +913,21 @@ class TxnSnapshotAccess(ShardAccess):
         """
         return self.locking.catalog is not None or self.locking.has_written(shard, fragment)
 
-    async def refresh(self, fresh: SnapshotAccess, deadline: int) -> None:
-        """Raises `concurrent_update` unless all its reads would have found the same rows in the `fresh` snapshot."""
+    @property
+    def has_gained_locks(self) -> bool:
+        """Returns whether the statement has got a lock that it did not have before this snapshot."""
+        return self.locking.locks_gained > self._locks_gained
+
+    async def refresh(self, fresh: SnapshotAccess, deadline: int, tables: Collection[int] = ()) -> None:
+        """Raises `concurrent_update` unless its reads would have found the same rows in the `fresh` snapshot. With the
+        ids of some `tables`, only the reads of these count.
+        """
         parts: FragmentsByShard = {}
         # A row that the statement has locked was compared with the snapshot then, and cannot have changed since.
         held = self.locking.statement_locks
         locked = {(table, key) for table, key, mode in held if key and mode in (LockMode.X, LockMode.NX)}
-        for shard, ranges in self._searched.items():
+        for shard, searched in self._searched.items():
+            ranges = [node for node in searched if node[0] in tables or not tables]
             if len(ranges) > MAX_REFRESHED_RANGES:
                 raise concurrent_update()
             locks = [Lock(table, key, mode) for table, key, mode in sorted(ranges) if (table, key) not in locked]

@@ -35,11 +35,12 @@ from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.dependent_locks import lock_dependent
 from nodes.gateway.execution.effects import extended_raw
 from nodes.gateway.execution.expected_rows import read_expected
 from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
 from nodes.gateway.execution.postgres_runs import PostgresRuns
-from nodes.gateway.execution.row_marks import lock_chosen
+from nodes.gateway.execution.row_marks import conflict_scan, lock_chosen
 from nodes.gateway.execution.row_set import MAX_IN_MEMORY_BYTES, GatheredRows
 from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.services import Services
@@ -191,7 +192,7 @@ class CodeRunner:
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
                 # Only a scan that locks can pass the error to its own statement.
-                raise Restart(Reason.SEARCH_ABANDONED) from None
+                raise Restart(Reason.SNAPSHOT_UNFIT) from None
             raise
         finally:
             if self._is_external:
@@ -296,7 +297,7 @@ class CodeRunner:
         gathered = replace(self._gathered, plan=self._original)
         additions = additions_of(replace(self._plan, scans=[], rounds=[]), self._original)
         work = replace(self._runs.work, gathered=gathered, rows=rows, seq_states=ranges.starts)
-        work.marked_tables = list(self._marks.by_table)
+        work.marked_tables = [] if self._discovery.is_replayed else list(self._marks.by_table)
         work.clock_readings = self._clock_readings
         self._discovery.drawn = set(ranges.blocks())
         self._discovery.has_previews = self._preview is not None
@@ -418,13 +419,16 @@ class CodeRunner:
         marked_before = set(self._marks.by_table)
         self._marks.note(self._plan)
         self._may_catch_lock_errors = run.may_catch_lock_errors
+        if (searches := self._reads.snapshot_searches) is not None:
+            searches.has_several_queries |= run.has_nested_scans
+            searches.has_sought_conflicts |= self._discovery.is_bulk or self._discovery.reads_whole_tables
         # A snapshot will not do if the changes are written later (replay.py), because the run does not report which
-        # rows it locks. Nor will it for the refresh of a view, or if rows that need locks are in temporary files.
-        has_marks_in_files = any(table in self._rows.whole for table in self._marks.by_table)
-        if self._discovery.is_replayed or run.refreshes or has_marks_in_files:
+        # rows it locks. Nor will it for the refresh of a view.
+        if self._discovery.is_replayed or run.refreshes:
             self._marks.require_range_locks()
         return any(
             self._rows.in_memory[table]
+            or self._rows.files[table]
             or (self._plan.tables[table].table.id in self._expected and table not in run.result.touched)
             for table in self._marks.by_table
             if table not in marked_before
@@ -595,16 +599,21 @@ class CodeRunner:
         # A later run may write a row that this one has skipped. So only a snapshot spares it the wait for that row.
         if any(read.context.is_brief for read in dependent_reads):
             await self._reads.choose_snapshot()
-        if any(fetched is None or fetched.packed for fetched in await self._add_rows(dependent_reads)):
-            self._clock_readings = self._clock_readings[: run.readings_before_writes]
+        has_new_marks = False
+        for read, fetched in zip(dependent_reads, await self._add_rows(dependent_reads), strict=True):
+            if fetched is None or fetched.packed:
+                self._clock_readings = self._clock_readings[: run.readings_before_writes]
+                if read.context.may_lock_unchanged:
+                    has_new_marks |= self._marks.note_brief(conflict_scan(self._rows.position_of(read.table.id)))
         for id in run.result.needed_tables:
-            self._marks.require_range_locks()
             await self._write_whole_to_files(self._rows.position_of(id))
+        if not (run.may_have_secret_keys and (self._has_new_rows or not run.is_complete)):
+            await lock_dependent(self._reads, run.result, self._rows)
         self._count_run(self._has_new_rows or must_draw_again)
         will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table or preview is not None
         if will_differ or not run.is_complete:
             self._forget_lock_errors()
-        return will_differ or bool(run.chosen)
+        return will_differ or has_new_marks or bool(run.chosen)
 
     def _count_run(self, has_missed_rows: bool) -> None:
         self._narrow_runs += int(has_missed_rows)
@@ -616,7 +625,7 @@ class CodeRunner:
         The next run then gets the rows, and reports the same scans again.
         """
         reads = self._reads
-        takes_locks = run.chosen or run.result.dependent_reads or (self._plan.scans and reads.searches is None)
+        takes_locks = run.chosen or run.result.dependent_reads or (self._plan.scans and reads.snapshot_searches is None)
         if not (takes_locks or run.withholding_keys) or self._discovery.reads_whole_tables:
             return False
         if self._writer is None:
@@ -736,6 +745,9 @@ class CodeRunner:
         in a join, so all scans must then be read again.
         """
         tables = [self._rows.position_of(plan.table.id) for plan in plans]
+        for plan, table in zip(plans, tables, strict=True):
+            if plan.context.is_brief:
+                self._marks.note_brief(self._unlocked[table][0])
         locked = await lock_chosen(self._reads, plans, [self._unlocked[table][1] for table in tables], self._add_rows)
         for table, count in zip(tables, locked.counts, strict=True):
             if table in self._wanted:
@@ -786,13 +798,12 @@ class CodeRunner:
         return [by_plan.get(number) for number in range(len(plans))]
 
     def _require_locks_of(self, plans: list[ReadPlan]) -> None:
-        """Gives up the search in a snapshot if one of these reads needs locks, but its table is in temporary files.
+        """Gives up the search in a snapshot if one of these reads has SKIP LOCKED, but its table is in temporary files.
 
-        Such files replace a locking read only if they were read under locks themselves.
+        Such files replace that read only if they were read under locks themselves.
         """
-        if any(
-            not plan.context.at_snapshot and self._rows.position_of(plan.table.id) in self._rows.whole for plan in plans
-        ):
+        skipping = [plan.table.id for plan in plans if plan.context.wait == WaitPolicy.SKIP_LOCKED]
+        if not self._rows.whole.isdisjoint(map(self._rows.position_of, skipping)):
             self._marks.require_range_locks()
 
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
@@ -844,8 +855,6 @@ class CodeRunner:
 
     async def _write_whole_to_files(self, table: int) -> None:
         """Replaces the table's rows in memory with temporary files that have all its rows."""
-        if table in self._marks.by_table:
-            self._marks.require_range_locks()
         if table not in self._rows.whole:
             self._is_external = self._has_new_rows = True
             self._discovery.unlocked.pop(table, None)

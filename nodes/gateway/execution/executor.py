@@ -52,7 +52,6 @@ from nodes.gateway.execution.access import (
     LockingAccess,
     ShardAccess,
     SnapshotAccess,
-    TxnSnapshotAccess,
     across_splits,
 )
 from nodes.gateway.execution.code import CodeRunner, needs_only_own_rows
@@ -379,8 +378,8 @@ class StatementRun:
         if running is None or running.isolation is Isolation.SERIALIZABLE or self._abandoned:
             self._search = Search.UNDER_LOCKS
             return await access.with_verified_errors(fire(), self._deadline)
-        self._search = Search.IN_SNAPSHOT
-        return await searcher.in_snapshot(fire, has_several_queries=True)
+        self._search = self._search or Search.IN_SNAPSHOT
+        return await searcher.find_then_lock(self._search, fire, has_several_queries=True)
 
     # -- restarts: each of these methods makes the next run ready after a failure, or returns False if that is final
 
@@ -417,14 +416,18 @@ class StatementRun:
             case Reason.GAVE_WAY | Reason.BUFFERED_ENTRIES:
                 self._forget_runs()
                 return await access.start_over(self._deadline, failure)
-            case Reason.ROW_CHANGED if not may_renew_snapshot:
+            case Reason.ROW_CHANGED if not may_renew_snapshot and search is not Search.UNDER_BRIEF_LOCKS:
                 return False
-            case Reason.ROW_CHANGED if self._outdated_snapshots + 1 < isolation.MAX_SNAPSHOTS:
+            case Reason.ROW_CHANGED if may_renew_snapshot and self._outdated_snapshots + 1 < isolation.MAX_SNAPSHOTS:
                 self._outdated_snapshots += 1
                 access.session.begin_run()
                 return True  # it keeps its plans and its locks
-            case Reason.ROW_CHANGED | Reason.SEARCH_ABANDONED if search is not None:
-                self._abandoned.append(search)
+            case Reason.ROW_CHANGED | Reason.SNAPSHOT_UNFIT if may_renew_snapshot:
+                await access.release_statement(self._deadline)
+                self._search = Search.UNDER_BRIEF_LOCKS
+                return True
+            case Reason.ROW_CHANGED | Reason.SNAPSHOT_UNFIT | Reason.SEARCH_ABANDONED if search is not None:
+                self._abandoned.append(search if search is Search.BY_KEY else Search.IN_SNAPSHOT)
                 await access.release_statement(self._deadline)
                 self._search = None
                 self._is_planned = search is Search.BY_KEY  # a search of a snapshot has dropped the plans' fragments
@@ -519,12 +522,12 @@ class Searcher:
                 return self._without_locks(states)
             case Search.BY_KEY:
                 return self._by_key(states)
-            case Search.IN_SNAPSHOT:
+            case Search.IN_SNAPSHOT | Search.UNDER_BRIEF_LOCKS:
                 # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
                 if first.drawn and first.bound.gathered is not None and len(states) == 1:
                     first.amend(unused=first.drawn)
-                has_several_queries = _runs_code(first.bound) or len(states) > 1 or first.bound.constraints is not None
-                return self.in_snapshot(partial(self.executor.run, states), has_several_queries)
+                has_several_queries = len(states) > 1 or first.bound.constraints is not None
+                return self.find_then_lock(search, partial(self.executor.run, states), has_several_queries)
             case _:
                 return self._under_locks(states)
 
@@ -565,15 +568,15 @@ class Searcher:
         with access.atomic():
             return await access.with_verified_errors(self.executor.run(states), self._deadline)
 
-    async def in_snapshot(self, work: Callable[[], Awaitable[T]], has_several_queries: bool) -> T:
-        """Runs `work` so that it finds its rows in a snapshot, and locks only those that it changes or chooses."""
+    async def find_then_lock(self, way: Search, work: Callable[[], Awaitable[T]], has_several_queries: bool) -> T:
+        """Runs `work` IN_SNAPSHOT or UNDER_BRIEF_LOCKS, so that only the rows it changes or chooses stay locked."""
         search = SnapshotSearch(self._gateway.reads, self.access, self._user, self._deadline)
-        running = search.run(partial(self.executor.searching_in, work), has_several_queries)
+        searching = partial(self.executor.searching_in, work)
+        if way is Search.IN_SNAPSHOT:
+            running = search.run(searching, has_several_queries)
+        else:
+            running = search.run_under_brief_locks(searching)
         return await self.access.with_verified_errors(running, self._deadline)
-
-
-def _runs_code(bound: BoundStatement) -> bool:
-    return bound.gathered is not None and bound.gathered.plan.runs_code
 
 
 def _lacks_gathered_plan(state: RunState) -> bool:
@@ -598,7 +601,7 @@ class Executor:
         self._user = user
         self._deadline = deadline
         self._catalog_ts = catalog_ts
-        self._searches: TxnSnapshotAccess | None = None  # while it searches IN_SNAPSHOT
+        self._searches: ShardAccess | None = None  # while it searches IN_SNAPSHOT or UNDER_BRIEF_LOCKS
 
     def run(self, states: list[RunState]) -> Awaitable[Results]:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -713,8 +716,8 @@ class Executor:
         reads.searches = self._searches
         return reads
 
-    async def searching_in(self, work: Callable[[], Awaitable[T]], searches: TxnSnapshotAccess) -> T:
-        """Runs `work` while the scans of its statements read the snapshot `searches`."""
+    async def searching_in(self, work: Callable[[], Awaitable[T]], searches: ShardAccess) -> T:
+        """Runs `work` while the scans of its statements read through `searches`."""
         self._searches = searches
         try:
             return await work()

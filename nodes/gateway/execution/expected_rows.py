@@ -34,7 +34,7 @@ async def read_expected(
     It reads nothing if that would take locks.
     """
     reads = execution.reads
-    if reads.access.takes_locks and reads.searches is None:
+    if reads.access.takes_locks and reads.snapshot_searches is None:
         return []
     by_number: dict[int, tuple[TableDef, PackedRows]] = {}  # by the numbers of `KeySource.column`
     if execution.plan.own_scan is not None and own_rows is not None:

@@ -16,6 +16,7 @@ import msgspec
 
 from nodes.core.limits import is_overflow
 from nodes.core.txn.messages import concurrent_update, is_concurrent_update
+from nodes.gateway.execution.dependent_locks import lock_dependent
 from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
 from nodes.gateway.execution.postgres_runs import WHOLE, Part, PostgresRuns
 from nodes.gateway.execution.result_pages import ResultPage
@@ -245,7 +246,6 @@ class Gathering:
             await self._reader.gather_large(scans, rows)
             runs = PostgresRuns(execution, rows, execution.bound.is_explained, part)
             outcome = await _Evaluation(execution, self._reader, runs, rows, scans).run()
-            await execution.marks.lock_files(execution.plan, execution.context, rows.files)
             await execution.write(outcome)
             return outcome
         finally:
@@ -280,7 +280,7 @@ class _Evaluation:
         for number, fetched in scans.items():
             rows.add(execution.plan.scans[number].table, fetched.packed)
         runs.work.scanned = [len(table_rows) for table_rows in rows.in_memory]
-        runs.work.marked_tables = [] if rows.directory else list(execution.marks.by_table)
+        runs.work.marked_tables = list(execution.marks.by_table)
         if skipped := sum([fetched.skipped for fetched in scans.values()]):
             runs.work.gathered = after_skipping(execution.gathered, skipped)
 
@@ -324,6 +324,7 @@ class _Evaluation:
             if outcome.locked or outcome.locked_files:
                 await self._lock_chosen(outcome)
             needs_another = await self._reader.add_missing(outcome.dependent_reads, outcome.needed_tables, self._rows)
+            await lock_dependent(execution.reads, outcome, self._rows)
         if not needs_another and may_be_false(outcome.error):
             needs_another = await self._doubt_error(outcome)
         self._runs.note_files(outcome, is_last=not needs_another)
@@ -372,7 +373,7 @@ class _Evaluation:
             has_all = await self._lock_all(plans, [offered[position] for position in outcome.locked], counts)
         for name in outcome.locked_files:
             chosen = msgspec.msgpack.decode(await execution.reads.compute(ReadTempFile(name)), type=ChosenRows)
-            # A large cascade or upsert may have locked the whole table.
+            # Such a table was read under locks (`ScanReader.read_whole`).
             if self._rows.position_of(chosen.read.table.id) in self._rows.whole:
                 continue
             if not await self._lock_all([chosen.read], [[chosen.packed]], [len(_split_rows(chosen.packed))]):

@@ -1,9 +1,12 @@
 """Decides how a statement of a transaction finds its rows (docs/architecture/transactions.md#isolation-levels).
 
 Under SERIALIZABLE, a statement locks all that it searches. Below that level, a plain query takes no locks, and any
-other statement locks only the rows that it changes or returns. Each of its three ways to search falls back to the next:
+other statement locks only the rows that it changes or returns. Each of its ways to search falls back to the next:
 
-    BY_KEY ── a key names no committed row ──> IN_SNAPSHOT ── too many rows or conflicts ──> UNDER_LOCKS
+    BY_KEY ── a key names no row ──> IN_SNAPSHOT ── too many conflicts ──> UNDER_BRIEF_LOCKS ──> UNDER_LOCKS
+
+Only code needs the last one under READ COMMITTED, if its run cannot tell which rows it has locked. REPEATABLE READ
+skips the third.
 
 If a row has changed since the snapshot, REPEATABLE READ fails. READ COMMITTED keeps its locks, and runs the statement
 again in a new snapshot. That differs from PostgreSQL, which evaluates only that row again, and so does not see the rest
@@ -21,7 +24,13 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
-from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.access import (
+    BriefLockAccess,
+    LockingAccess,
+    ShardAccess,
+    SnapshotAccess,
+    TxnSnapshotAccess,
+)
 from nodes.gateway.execution.statements import keys_written_by
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.sql.fragments import Fragment
@@ -36,6 +45,7 @@ from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation, Results
 
 MAX_SNAPSHOTS = 16  # after this many outdated ones a statement locks its ranges, so that it cannot starve
+_UNIQUE_VIOLATION = "23505"
 _SAVEPOINT = "snapshot".ljust(64)  # no client can use so long a name
 _KEYS_SAVEPOINT = "keys".ljust(64)
 
@@ -48,6 +58,7 @@ class Search(Enum):
     WITHOUT_LOCKS = auto()  # it only reads a snapshot
     BY_KEY = auto()  # it locks the keys that it names, and gives back those whose rows it does not need
     IN_SNAPSHOT = auto()  # it reads without locks, and then locks the rows that it has chosen
+    UNDER_BRIEF_LOCKS = auto()  # likewise, but it holds off the writers of all that it searches until it ends
     UNDER_LOCKS = auto()  # it locks all that it searches
 
 
@@ -205,39 +216,43 @@ class SnapshotSearch:
         """Runs `work` once in a new snapshot, or in that of REPEATABLE READ. If it fails, its steps are undone.
 
         It fails with `concurrent_update` if a row that it locks has changed since then. `has_several_queries` is True
-        for code and for several statements (see `_refreshed`).
+        for several statements, and code that reads tables sets that itself (see `_refreshed`).
         """
         access = self._access
         searches = TxnSnapshotAccess(self.begin(), access)
         searches.expect_several_rounds()
+        searches.has_several_queries = has_several_queries
         try:
             with access.atomic(_SAVEPOINT):
-                if has_several_queries and not access.repeatable_ts:
-                    return await self._refreshed(work(searches), searches)
-                return await work(searches)
+                if access.repeatable_ts:
+                    return await work(searches)
+                return await self._refreshed(work(searches), searches)
         finally:
             access.snapshot = None
 
+    async def run_under_brief_locks(self, work: Callable[[ShardAccess], Awaitable[T]]) -> T:
+        """Works like `run`, but no row that `work` has searched can change before its statement ends."""
+        with self._access.atomic(_SAVEPOINT):
+            return await work(BriefLockAccess(self._access))
+
     async def _refreshed(self, work: Awaitable[T], searches: TxnSnapshotAccess) -> T:
-        """Runs `work`, and then checks that its searches would still find the same rows. It also does that before it
-        raises an error that may follow from them.
+        """Runs `work`, and then checks that the searches of several queries would still find the same rows. It also
+        does that before it raises an error that may follow from them.
 
         In PostgreSQL, each query of a function has a new snapshot. So code may lock an account, and then sum up its
         transfers, expecting to see those of the lock's last holder. Here all queries share one snapshot, which is right
         only if nothing that they have read has changed by the time they have their locks.
         """
-        held_before = self._access.locks_gained
         try:
             result = await work
         except (BadRequest, ConstraintViolation) as error:
             failure: StoreError = error
         else:
-            await self._refresh(searches, held_before)
+            await self._refresh(searches, has_missed_conflict=False)
             return result
-        await self._refresh(searches, held_before)
+        await self._refresh(searches, searches.has_sought_conflicts and failure.info.sqlstate == _UNIQUE_VIOLATION)
         raise failure
 
-    async def _refresh(self, searches: TxnSnapshotAccess, held_before: int) -> None:
-        """Compares the searches with a fresh snapshot, if the statement has got further locks."""
-        if self._access.locks_gained > held_before:
+    async def _refresh(self, searches: TxnSnapshotAccess, has_missed_conflict: bool) -> None:
+        if has_missed_conflict or (searches.has_several_queries and searches.has_gained_locks):
             await searches.refresh(SnapshotAccess(self._reads, self._user), self._deadline)

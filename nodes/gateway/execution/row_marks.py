@@ -2,7 +2,7 @@
 
 Below SERIALIZABLE, a statement's scans read a snapshot (isolation.py). Its writes lock their rows, and `RowMarks` locks
 those of FOR UPDATE, which PostgreSQL calls a *row mark*. Conflicts, cascades and constraints read under locks at every
-level.
+level. Those of conflicts are brief, so a row that ON CONFLICT DO UPDATE locks without changing it needs a mark too.
 
 At every level, the scans of SKIP LOCKED read the free rows without locking them, and PostgreSQL chooses among them.
 `lock_chosen` then locks these, before any write.
@@ -11,25 +11,43 @@ At every level, the scans of SKIP LOCKED read the free rows without locking them
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
 import msgspec
 
-from nodes.core.txn.messages import concurrent_update
+from nodes.core.txn.messages import concurrent_update, is_concurrent_update
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.indexes import key_columns
-from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import NewRows, RereadRows
 from nodes.sql.interruptions import stopped_statement
-from nodes.sql.locks import LockMode, WaitPolicy
+from nodes.sql.locks import LockMode, RowLocks, WaitPolicy
 from nodes.sql.plans.gathered import GatherPlan, Scan
+from txstore.errors import Conflict
 
 Fetch = Callable[[list[ReadPlan]], Awaitable[Sequence[Fetched | None]]]
+
+
+class _Hold(Enum):
+    """Says why a statement locks some rows, and so for how long."""
+
+    LASTING = auto()
+    RELEASED = auto()  # a failed EXCEPTION block has locked them: it waits for their holders, but keeps no lock
+    SEARCHED = auto()  # they may be conflicts: it waits only for their writers, and keeps no lock
+
+
+class _Rows(NamedTuple):
+    """Holds `packed` rows of the `table` at this position that need a lock."""
+
+    table: int
+    packed: PackedRows
+    hold: _Hold
 
 
 class RowMarks:
@@ -39,7 +57,8 @@ class RowMarks:
         self.by_table: dict[int, list[Scan]] = {}
         self._reads = reads
         self._searched: set[int] = set()  # the tables that it has searched, and not just read for SKIP LOCKED
-        self._locked: dict[int, PackedRows] = {}  # what `lock` has locked last
+        self._already_locked: set[int] = set()  # the tables that only `note_brief` has marked
+        self._locked: list[_Rows] = []  # what `lock` has locked last
 
     def note(self, plan: GatherPlan) -> None:
         """Notes which of the plan's scans need locks on their rows afterwards, and which tables will be written.
@@ -55,19 +74,40 @@ class RowMarks:
                 self._reads.will_write(plan.tables[scan.table].table)
             if scan.has_row_mark or (scan.writes and plan.runs_code):
                 self.by_table.setdefault(scan.table, []).append(scan)
-                self._locked = {}  # its mode may be stronger
+                self._already_locked.discard(scan.table)
+                self._locked = []  # its mode may be stronger
+        # Code marks a table only once it has met a conflict there.
+        if plan.resolves_conflicts and not plan.skips_conflicts and not plan.runs_code:
+            for table in plan.written:
+                self.note_brief(conflict_scan(table))
+
+    def note_brief(self, scan: Scan) -> bool:
+        """Notes a scan whose rows have brief locks, which must last if PostgreSQL still holds them in the end. Returns
+        whether its table was not marked before.
+        """
+        writer = self._reads.access.writer
+        if writer is None or not writer.session.is_weak:
+            return False
+        is_new = scan.table not in self.by_table
+        if is_new:
+            self._already_locked.add(scan.table)
+        marks = self.by_table.setdefault(scan.table, [])
+        if scan not in marks:
+            marks.append(scan)
+            self._locked = []
+        return is_new
 
     def require_range_locks(self) -> None:
         """Gives up a search in a snapshot, so that the statement runs again and locks all that it searches.
 
-        Call it if rows in temporary files need locks that `lock_files` does not take.
+        Call it if a run cannot tell which rows need locks.
         """
         if self._reads.searches is not None:
             raise Restart(Reason.SEARCH_ABANDONED)
 
     def start_over(self) -> None:
         """Forgets what it has locked, because those steps may have been undone."""
-        self._locked = {}
+        self._locked = []
 
     async def lock(
         self, plan: GatherPlan, context: ReadContext, outcome: GatherResult, rows: list[dict[bytes, None]]
@@ -80,46 +120,57 @@ class RowMarks:
         say which row that is.
         """
         reads = self._reads
-        if reads.searches is None or stopped_statement(outcome.error) is not None:
+        if (reads.searches is None and not self.by_table) or stopped_statement(outcome.error) is not None:
             return
-        if plan.sets_sequences and (plan.written or self.by_table) and self._searched:
-            raise Restart(Reason.SEARCH_ABANDONED)  # a run in a new snapshot would repeat the setval
-        chosen = {
-            position: [outcome.touched[position]] if position in outcome.touched else list(rows[position])
-            for position in self.by_table
-        }
+        if plan.sets_sequences and (plan.written or self.by_table) and self._searched and reads.snapshot_searches:
+            raise Restart(Reason.SNAPSHOT_UNFIT)  # a run in a new snapshot would repeat the setval
+        wanted = self._touched_in(outcome)
+        wanted += [_Rows(at, list(rows[at]), _Hold.LASTING) for at in self.by_table if at not in outcome.touched]
         if outcome.error is not None or plan.resolves_conflicts:
-            chosen.update({position: list(rows[position]) for position in plan.written if position in self._searched})
-        if chosen == self._locked:
-            return
-        self._locked = chosen
-        await self._lock_rows(plan, context, chosen, {})
+            hold = _Hold.SEARCHED if outcome.error is None else _Hold.LASTING
+            wanted += [_Rows(at, list(rows[at]), hold) for at in plan.written if at in self._searched]
+        if wanted != self._locked or self._already_locked:
+            self._locked = wanted
+            await self._lock_rows(plan, context, wanted, {}, outcome.steps)
+        is_outdated = False
+        for name in outcome.touched_files:
+            part = msgspec.msgpack.decode(await reads.compute(ReadTempFile(name)), type=GatherResult)
+            locking = self._lock_rows(plan, context, self._touched_in(part), plan.projections, [])
+            is_outdated |= await meets_change(locking)
+        if is_outdated:
+            raise concurrent_update()
 
-    async def lock_files(self, plan: GatherPlan, context: ReadContext, files: list[list[str]]) -> None:
-        """Locks all rows of the marked tables that are in these temporary `files`, one file at a time."""
-        for position in self.by_table:
-            for name in files[position]:
-                packed = msgspec.msgpack.decode(await self._reads.compute(ReadTempFile(name)), type=list[bytes])
-                await self._lock_rows(plan, context, {position: packed}, plan.projections)
+    def _touched_in(self, outcome: GatherResult) -> list[_Rows]:
+        by_hold = (_Hold.RELEASED, outcome.released), (_Hold.LASTING, outcome.touched)
+        return [_Rows(at, [packed[at]], hold) for hold, packed in by_hold for at in self.by_table if at in packed]
 
     async def _lock_rows(
         self,
         plan: GatherPlan,
         context: ReadContext,
-        chosen: dict[int, PackedRows],
+        wanted: list[_Rows],
         projections: dict[int, tuple[int, ...]],
+        steps: list[msgspec.Raw],
     ) -> None:
-        """Locks the `chosen` rows of each table, and reads only the columns of its projection, if it has one."""
+        """Locks the `wanted` rows, and reads only the columns of their table's projection, if it has one.
+
+        It leaves out those that have brief locks, and that the `steps` will write.
+        """
         reads = self._reads
         read_plans = []
-        for position, packed in chosen.items():
+        for position, packed, hold in wanted:
             table = plan.tables[position].table
             locking = self._locking_context(plan, context, position)
-            if plan.skips_conflicts and not plan.runs_code and position not in self.by_table:
-                locking = msgspec.structs.replace(locking, is_brief=True)
-            parts = await reads.compute(RereadRows(locking, table, packed, projections.get(position, ())))
+            locking = msgspec.structs.replace(locking, is_brief=hold is not _Hold.LASTING)
+            reread = RereadRows(locking, table, packed, projections.get(position, ()))
+            reread.steps = steps if position in self._already_locked and hold is _Hold.LASTING else []
+            parts: FragmentsByShard = await reads.compute(reread)
+            for fragment in [each for part in parts.values() for each in part] if hold is _Hold.RELEASED else ():
+                fragment.rows = RowLocks(locking.mode, locking.wait, 0)  # a shard spares such a read no wait
             read_plans.append(ReadPlan(locking, table, parts, "by key"))
-        for position, read_plan, locked in zip(chosen, read_plans, await reads.fetch(read_plans), strict=True):
+        for (position, packed, _), read_plan, locked in zip(
+            wanted, read_plans, await reads.fetch(read_plans), strict=True
+        ):
             # FOR KEY SHARE allows a row to have changed, but not to be gone or to have other keys. The parameters are
             # the keys' values, so they tell how many rows were asked for.
             if read_plan.context.row_mode == LockMode.KS:
@@ -128,7 +179,7 @@ class RowMarks:
                     raise concurrent_update()
                 if unique := _used_key_columns(plan, position):
                     table = read_plan.table
-                    compared = NewRows(table, chosen[position], locked.packed, [*table.primary_key, *unique])
+                    compared = NewRows(table, packed, locked.packed, [*table.primary_key, *unique])
                     if await reads.compute(compared):
                         raise concurrent_update()
 
@@ -142,6 +193,26 @@ class RowMarks:
         if all(scan.is_key_share for scan in marks):
             return msgspec.structs.replace(context, wait=wait, row_mode=LockMode.KS)
         return msgspec.structs.replace(context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
+
+
+def conflict_scan(table: int) -> Scan:
+    """Returns the scan that stands for the rows which ON CONFLICT DO UPDATE locks in the table at this position."""
+    return Scan(table, writes=True, row_mode=LockMode.NX)
+
+
+async def meets_change(locking: Awaitable[object]) -> bool:
+    """Awaits a step that only locks, and returns whether a row has changed since the snapshot.
+
+    Its locks stay even then. So a large statement takes all of them before it starts over, and then none of its rows
+    can change again.
+    """
+    try:
+        await locking
+    except Conflict as error:
+        if not is_concurrent_update(error.info):
+            raise
+        return True
+    return False
 
 
 def _used_key_columns(plan: GatherPlan, table: int) -> list[int]:

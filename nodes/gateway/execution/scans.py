@@ -21,6 +21,7 @@ from nodes.gateway.execution.row_set import MAX_GATHERED_BYTES, MAX_IN_MEMORY_BY
 from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, RowBatch, TablePages, TableScan, too_many_rows
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.union_searches import with_unions
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather import scan_order
 from nodes.sql.gather.ordered_ranges import FirstRows, Window
@@ -193,7 +194,10 @@ class ScanReader:
         scan = plan.scans[number]
         joined = [source for source, _ in scan.sources if source in by_scan]
         sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
-        context = context_of(execution.context, scan, self._reads.searches is not None)
+        searches = self._reads.searches
+        # Under brief locks, NOWAIT locks as it reads, so that code can catch its error.
+        locks_later = searches is not None and not (searches.takes_locks and scan.wait == WaitPolicy.NOWAIT)
+        context = context_of(execution.context, scan, locks_later)
         locate = PlanRead(context, plan.tables[scan.table], scan, execution.gathered.values, plan.parameters, sources)
         locate.is_locking = self._reads.estimator.is_locking and not context.at_snapshot
         locate.projection = plan.loaded_columns.get(scan.table, ())
@@ -238,7 +242,10 @@ class ScanReader:
                 await self.read_whole(table, rows)
 
     async def read_whole(self, table: int, rows: GatheredRows) -> None:
-        """Replaces a table's `rows` with files that have all of it, read under locks that suffice for all its scans."""
+        """Replaces a table's `rows` with files that have all of it.
+
+        Unless it has `searches`, it reads them under locks that suffice for all the table's scans.
+        """
         execution = self._execution
         plan = execution.plan
         scans = [scan for scan in plan.scans if scan.table == table]
@@ -247,6 +254,8 @@ class ScanReader:
         context = ReadContext(execution.context.statement, execution.context.shards, writes, wait)
         if any(scan.wait == WaitPolicy.SKIP_LOCKED for scan in scans):
             execution.marks.require_range_locks()
+        if (writer := self._reads.access.writer) is not None and writer.session.probes:
+            raise Restart(Reason.SEARCH_ABANDONED)  # a search by key must lock no range
         if self._reads.searches is not None:
             context = ReadContext(context.statement, context.shards, at_snapshot=True)
         rows.in_memory[table].clear()
@@ -267,7 +276,7 @@ class ScanReader:
         `needed_tables`.
 
         Returns whether any is new, so that PostgreSQL must run the statement again. If `rows` may use files, it reads
-        a whole table into these when too many of its rows are concerned.
+        a whole table into these when too many of its rows are concerned. `lock_dependent` must then follow.
         """
         if not rows.directory:
             return await self._add(reads, rows)
@@ -276,12 +285,9 @@ class ScanReader:
         for table, stored in enumerate(execution.plan.tables):
             plans = [read_plan for read_plan in reads if read_plan.table.id == stored.table.id]
             is_needed = stored.table.id in needed_tables
-            if not (plans or is_needed):
+            if not (plans or is_needed) or table in rows.whole:
                 continue
-            if table in rows.whole:
-                execution.marks.require_range_locks()
-            elif is_needed or (has_added := await self._add_if_few(plans, rows)) is None:
-                execution.marks.require_range_locks()
+            if is_needed or (has_added := await self._add_if_few(plans, rows)) is None:
                 await self.read_whole(table, rows)
                 has_more = True
             else:

@@ -213,6 +213,11 @@ class ShardReads:
         self._entries: tuple[tuple[int, int], ...] = ()  # all (id, version) pairs that it relies on
         self._unvalidated: tuple[tuple[int, int], ...] = ()  # those that no shard has checked yet
 
+    @property
+    def snapshot_searches(self) -> TxnSnapshotAccess | None:
+        """Returns `searches` if they take no locks."""
+        return self.searches if isinstance(self.searches, TxnSnapshotAccess) else None
+
     async def compute(self, work: Any) -> Any:
         """Runs work for this statement, on the event loop or in a worker (see `StatementProcessor.compute`)."""
         return await self.statements.compute(work, self.user, self.deadline)
@@ -278,7 +283,7 @@ class ShardReads:
 
     async def choose_snapshot(self) -> None:
         """Gives a statement that searches a snapshot its timestamp now, if no read has done that yet."""
-        if self.searches is not None and (writer := self.access.writer) is not None and not writer.snapshot_ts:
+        if self.snapshot_searches is not None and (writer := self.access.writer) is not None and not writer.snapshot_ts:
             await self.run({self.statements.any_shard(): [NO_OP]}, at_snapshot=True)
 
     async def run(self, parts: FragmentsByShard, at_snapshot: bool = False) -> dict[str, list[ShardRows]]:
@@ -373,11 +378,14 @@ class ShardReads:
         """
         results: dict[int, Fetched] = {}
         pending = dict(enumerate(plans))
-        if (writer := self.access.writer) is not None and writer.session.is_weak:
-            for number, plan in enumerate(plans):
-                if plan.finds_children and plan.access_path == "scan":
-                    results[number] = await self._scan_for_children(writer, pending.pop(number))
+        writer = self.access.writer
+        # Whoever adds a child locks its parent before its index entry, and the opposite order would deadlock with that.
+        if self.searches is not None and (parents := [plan.parents for plan in plans if plan.parents is not None]):
+            await self._read(parents)
         while pending:
+            if writer is not None and writer.session.is_weak:
+                for number in [number for number, plan in pending.items() if _scans_for_children(plan)]:
+                    results[number] = await self._scan_for_children(writer, pending.pop(number))
             if not may_scan and any(plan.is_direct for plan in pending.values()):
                 raise IndexUnusable
             current = pending
@@ -399,7 +407,9 @@ class ShardReads:
                         plan.table, plan.estimated_rows, sum([batch.row_count for batch in fetched.batches])
                     )
                 if plan.gives_up and fetched.is_truncated and plan.fallback is not None:
-                    pending[number] = plan.fallback
+                    pending[number] = msgspec.structs.replace(
+                        plan.fallback, finds_children=plan.finds_children, parents=plan.parents
+                    )
                 elif plan.index is not None and not plan.is_index_only:
                     results[number] = fetched
                     pending[number] = await self._lookup(plan, plan.index, fetched)
@@ -417,7 +427,9 @@ class ShardReads:
         A transaction that adds a child locks its parent until it ends. So once the parents are locked, a new snapshot
         has all children. Others may still delete or move these, so it searches until it finds only locked ones.
         """
-        if plan.parents is not None:
+        if plan.unbuilt is not None:
+            plan.parts = await self.compute(plan.unbuilt)
+        if plan.parents is not None and self.searches is None:  # otherwise `fetch` has locked them
             await self._read([plan.parents])
         context = plan.context
         if not context.writes:  # a child that stays is an error, so others may change its other columns
@@ -585,6 +597,10 @@ class ShardReads:
         if any(plan.index is not None or not all(map(may_run_inline, plan.parts.values())) for _, plan in steps):
             return None
         return steps
+
+
+def _scans_for_children(plan: ReadPlan) -> bool:
+    return plan.finds_children and plan.access_path == "scan"
 
 
 def _is_proved(check: ConstraintCheck, fetched: Fetched) -> bool:

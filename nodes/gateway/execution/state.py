@@ -57,7 +57,7 @@ class Execution:
         if reads.access.takes_locks and reads.log is None:
             reads.earlier = EarlierReads()
         self.marks = RowMarks(reads)
-        if reads.searches is not None:
+        if reads.searches is not None or self.plan.resolves_conflicts:
             self.marks.note(self.plan)
 
     async def complete(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> Result | msgspec.Raw:

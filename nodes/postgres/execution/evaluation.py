@@ -88,11 +88,13 @@ class GatherResult(msgspec.Struct, array_like=True):
     locked: dict[int, tuple[int, ReadPlan]] = {}
     is_converted: bool = False  # a schema change has copied rows, and changed their values (ddl/changes.py)
     spooled_pages: int = 0  # that follow the `result`, or that were written before the `error`
-    change_files: list[str] = []  # each has a GatherResult with further `steps` and `checks`
+    change_files: list[str] = []  # each has a GatherResult with further `steps`, `checks` and `dependent_reads`
     needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
     locked_files: list[str] = []  # each has ChosenRows, in place of `locked`
     # The packed rows that it has changed or locked, by table position. If a table is missing here, all its rows count.
     touched: dict[int, bytes] = {}
+    released: dict[int, bytes] = {}  # if a failed EXCEPTION block has released some, these are all that it has locked
+    touched_files: list[str] = []  # each has a GatherResult with further `touched` and `released` rows
     effects: list[Effect] = []
     cached_rows_read: list[int] = []  # from each table of the plan, if it has run on their copies (table_cache.py)
     clock_readings: list[int] = []  # the first times that clock_timestamp() has returned, if the run may be repeated

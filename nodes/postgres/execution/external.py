@@ -29,7 +29,7 @@ from nodes.postgres.execution.deltas import split_deltas
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
 from nodes.postgres.execution.memory_tables import fill_again
 from nodes.postgres.execution.program import Compare, PlainStatement, Program
-from nodes.postgres.execution.transaction import RunTransaction
+from nodes.postgres.execution.transaction import UNLOCKED, UNTOUCHED, RunTransaction
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
@@ -88,6 +88,7 @@ class FileTables:
         self._plan = txn.plan
         self._task = task
         self._connection = txn.database.connection
+        self._marked_tables = list(dict.fromkeys(txn.work.marked_tables))
         self._batch_count = self._changed_rows = 0
         self._insertions: list[str] = []  # the files with new keys, which follow all others
         self._row_counts = [0] * len(self._txn.rows)  # are known once the tables are filled
@@ -150,9 +151,10 @@ class FileTables:
             )
             all_rows = loader.select_all_sql(stored.table, stored.indexes)
             script.append(f"DECLARE {_SECRET}old_rows{at} NO SCROLL CURSOR FOR {all_rows}")
-        for scan in plan.skip_locked_scans:
-            query = f"SELECT ctid FROM {tables[scan.table].sql_name}"
-            script.append(f"DECLARE {_SECRET}unlocked{scan.table} NO SCROLL CURSOR FOR {query}")
+        for cursor, positions in (("unlocked", self._txn.skipping_tables), ("marked", self._marked_tables)):
+            for at in positions:
+                query = f"SELECT ctid FROM {tables[at].sql_name}"
+                script.append(f"DECLARE {_SECRET}{cursor}{at} NO SCROLL CURSOR FOR {query}")
         script.append(statement_setup.script(self._txn, program))
         self._connection.run("; ".join(script), list(map(self._copy_data, range(len(tables)))))
         return []
@@ -175,20 +177,40 @@ class FileTables:
         outcome.needed_tables = {stored.table.id for stored in self._txn.written}
 
     def read_back(self, outcome: GatherResult) -> None:
-        """Writes the rows that SKIP LOCKED has chosen to files. They are locked, so their `xmax` is not 0."""
+        """Writes the rows that SKIP LOCKED has chosen to files, and those that are locked in the marked tables."""
+        directory = self._task.directory
         for scan in self._plan.skip_locked_scans:
             table = self._plan.tables[scan.table].table
-            for batch in self.batches(scan.table):
-                ctids = [
-                    ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM {_SECRET}unlocked{scan.table}")
-                ]
-                query = f"SELECT ctid FROM {table.sql_name} WHERE ctid = ANY({_array(ctids)}) AND xmax = '0'"
-                untouched = {ctid for (ctid,) in self._connection.rows(f"SET LOCAL enable_seqscan = off; {query}")}
-                chosen = [row for row, ctid in zip(batch, ctids, strict=True) if ctid not in untouched]
-                for part in [chosen[at : at + BATCH_ROWS] for at in range(0, len(chosen), BATCH_ROWS)]:
-                    read = self._txn.locking_read(scan, [rows.key_of(table, row) for row in part])
-                    outcome.locked_files.append(f"{self._task.directory}/locked{len(outcome.locked_files)}")
-                    space.write(outcome.locked_files[-1], msgspec.msgpack.encode(ChosenRows(read, rows.pack(part))))
+            for part in self._with_ctids(scan.table, "unlocked"):
+                if chosen := self._without(scan.table, part, UNTOUCHED):
+                    read = self._txn.locking_read(scan, [rows.key_of(table, row) for row in chosen])
+                    outcome.locked_files.append(f"{directory}/locked{len(outcome.locked_files)}")
+                    space.write(outcome.locked_files[-1], msgspec.msgpack.encode(ChosenRows(read, rows.pack(chosen))))
+        for at in self._marked_tables:
+            outcome.touched[at] = rows.pack([])
+            for part in self._with_ctids(at, "marked"):
+                if touched := self._without(at, part, UNTOUCHED):
+                    held = self._without(at, part, UNLOCKED) if self._txn.may_release_locks else touched
+                    locked = GatherResult(touched={at: rows.pack(held)})
+                    locked.released = {at: rows.pack(touched)} if len(held) < len(touched) else {}
+                    outcome.touched_files.append(f"{directory}/touched{len(outcome.touched_files)}")
+                    space.write(outcome.touched_files[-1], msgspec.msgpack.encode(locked))
+
+    def _with_ctids(self, at: int, cursor: str) -> Iterator[dict[str, Row]]:
+        """Yields the rows of a table in batches, by the ctids that this cursor shows."""
+        for batch in self.batches(at):
+            for start in range(0, len(batch), BATCH_ROWS):
+                part = batch[start : start + BATCH_ROWS]
+                ctids = self._connection.rows(f"FETCH {len(part)} FROM {_SECRET}{cursor}{at}")
+                yield {ctid: row for (ctid,), row in zip(ctids, part, strict=True)}
+
+    def _without(self, at: int, by_ctid: dict[str, Row], where: str) -> list[Row]:
+        """Returns these rows of a table, without those that are still at their ctids and meet the clause `where`."""
+        name = self._plan.tables[at].table.sql_name
+        found = f"SELECT ctid, xmax FROM {name} WHERE ctid = ANY({_array(list(by_ctid))})"
+        query = f"SET LOCAL enable_seqscan = off; SELECT ctid FROM ({found}) AS found {where}"
+        excluded = {ctid for (ctid,) in self._connection.rows(query)}
+        return [row for ctid, row in by_ctid.items() if ctid not in excluded]
 
     def add_changes(self, outcome: GatherResult, compare: Compare) -> None:
         self._connection.run("SET LOCAL enable_seqscan = off; SET LOCAL cursor_tuple_fraction = 1")
@@ -253,7 +275,8 @@ class FileTables:
 
     def _save(self, outcome: GatherResult, deltas: Deltas) -> None:
         """Writes the steps and the checks of one batch to files, and adds its dependent reads to the result. After many
-        changes, it asks for the whole tables instead.
+        changes, it asks for the whole tables instead. The gateway then needs only the locks of these reads, which it
+        finds in the files.
         """
         context = self._work.context
         plan = self._plan
@@ -262,7 +285,9 @@ class FileTables:
         }
         complete |= deltas
         self._changed_rows += max(max(len(delta.removed), len(delta.added)) for delta in deltas.values())
-        outcome.dependent_reads += changes.dependent_reads(context, plan, complete)
+        dependent_reads = changes.dependent_reads(context, plan, complete)
+        checks = changes.checks(context, plan, complete)
+        outcome.dependent_reads += dependent_reads
         if self._changed_rows > BATCH_ROWS:
             outcome.needed_tables |= {read.table.id for read in outcome.dependent_reads}
             outcome.dependent_reads = []
@@ -270,12 +295,12 @@ class FileTables:
         for names, part, kind in (
             (
                 outcome.change_files,
-                GatherResult(steps=first, checks=changes.checks(context, plan, complete)),
+                GatherResult(steps=first, dependent_reads=dependent_reads, checks=checks),
                 "changed",
             ),
             (self._insertions, GatherResult(steps=last), "inserted"),
         ):
-            if part.steps or part.checks:
+            if part.steps or part.checks or part.dependent_reads:
                 names.append(f"{self._task.directory}/{kind}{self._batch_count}")
                 space.write(names[-1], msgspec.msgpack.encode(part))
 

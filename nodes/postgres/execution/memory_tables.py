@@ -26,7 +26,7 @@ from nodes.postgres.execution import change_limits, statement_setup
 from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import as_changes
 from nodes.postgres.execution.program import Compare, Program
-from nodes.postgres.execution.transaction import UNTOUCHED, RunTransaction
+from nodes.postgres.execution.transaction import UNLOCKED, UNTOUCHED, RunTransaction
 from nodes.postgres.loader import report_damage
 from nodes.postgres.session.context import enter, leave
 from nodes.sql import routines
@@ -213,6 +213,10 @@ class MemoryTables:
         self._add_locked(outcome, self._free_rows)
         if self._marked_rows:
             outcome.touched = self._txn.touched(self._work.marked_tables, self._marked_rows)
+        if self._marked_rows and self._txn.may_release_locks:
+            held = self._txn.touched(self._work.marked_tables, self._marked_rows, UNLOCKED)
+            outcome.released = {at: packed for at, packed in outcome.touched.items() if held.get(at, packed) != packed}
+            outcome.touched |= held
 
     def _add_locked(self, outcome: GatherResult, free: list[Result]) -> None:
         """Adds the rows that SKIP LOCKED has chosen, with the reads that lock them on the shards. `free` has the

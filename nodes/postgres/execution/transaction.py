@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 
 UNTOUCHED = "WHERE xmax = '0' OR txstore_is_earlier_locker(xmax)"  # finds the rows that the run has not locked
+UNLOCKED = f"{UNTOUCHED} OR txstore_is_aborted_locker(xmax)"  # also finds those that it has released
 
 
 class PreparedPlan:
@@ -76,6 +77,7 @@ class RunTransaction:
         self.enter: tuple[Command, ...] | None = None  # as in `PreparedPlan`; is None if this run uses scripts
         self.is_repeated = False  # this worker has run the plan before
         self.statement: Command | None = None  # the client's, if it was sent with the rows
+        self.may_release_locks = False  # its code has an EXCEPTION block
         self.has_left = False  # it has left the client's context for good
         self.before: list[Result] = []  # the rows of the written tables before the statement, if they are in memory
 
@@ -192,12 +194,13 @@ class RunTransaction:
         script = [leave_sql(self.database, times), script_of(queries), enter_sql(self.database, times)]
         return self.database.connection.run("; ".join(script))
 
-    def touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
+    def touched(self, tables: list[int], filled: list[Result], others: str = UNTOUCHED) -> dict[int, bytes]:
         """Returns the packed rows that the statement has changed or locked, for each of these tables. `filled` has all
         their rows from before it ran. A table is left out if some of these rows cannot be matched to the gathered ones.
+        `others` is the clause that finds the remaining rows.
         """
         by_table = {}
-        for at, before, after in zip(tables, filled, self.select_all(tables, UNTOUCHED), strict=True):
+        for at, before, after in zip(tables, filled, self.select_all(tables, others), strict=True):
             table = self.plan.tables[at].table
             marked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
@@ -209,15 +212,17 @@ class RunTransaction:
                 by_table[at] = rows.pack(touched)
         return by_table
 
-    def locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:
+    def locking_read(self, scan: Scan, keys: Tuples, is_brief: bool = False) -> ReadPlan:
         """Returns the read that locks the rows with these keys on the shards, in the way that the scan asks for."""
         table = self.plan.tables[scan.table].table
         context = msgspec.structs.replace(self.work.context, writes=scan.writes, wait=scan.wait, row_mode=scan.row_mode)
+        context = msgspec.structs.replace(context, is_brief=is_brief)
         return ReadPlan(context, table, by_keys(context, table, keys), "by key")
 
     def read_back_queries(self) -> list[Command]:
         """Returns the queries that run once the transaction has left the client's context."""
         queries = self.queries_of([*self.skipping_tables, *self.work.marked_tables], UNTOUCHED)
+        queries += self.queries_of(self.work.marked_tables, UNLOCKED) if self.may_release_locks else []
         queries += [sequences_query(self.sequences)] if self.plan.sequences else []
         return [*queries, *self.changes_queries()] if self.written else queries
 

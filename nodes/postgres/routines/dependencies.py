@@ -137,6 +137,7 @@ class Dependencies:
         outcome.readings_before_scans = planner.readings_before
         outcome.readings_before_writes = self._recorder.readings_before_writes
         outcome.readings_before_tables = min(readings_before, default=None)
+        outcome.has_nested_scans = any(has_scan(shape) for shape in shapes if shape != self._recorder.own_shape)
         outcome.has_caught_error = self._has_called((HANDLER_CALL,))
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
         outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
@@ -446,7 +447,7 @@ class Dependencies:
         for reference in self._discovery.exact_references(plan) if result.error else ():
             child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
             wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}
-            reads.append(parent.find(context, [key for key in wanted if None not in key]))
+            reads.append(parent.find(replace(context, is_brief=True), [key for key in wanted if None not in key]))
         result.dependent_reads = [read for read in reads if read.parts]
         result.needed_tables = set()
 

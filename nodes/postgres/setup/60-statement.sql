@@ -56,5 +56,17 @@ DECLARE next int8[] := nullif(txstore_real_current_setting('txstore.next_lockers
     RETURN txstore_real_mxid_age('1') < own AND id < CASE WHEN id >= own THEN next[1] ELSE next[2] END;
 END $$;
 
+-- Returns whether an `xmax` names only subtransactions that were rolled back, so that its row is free again. It tells
+-- the two kinds of ids apart in the same way.
+CREATE FUNCTION pg_catalog.txstore_is_aborted_locker(locker xid) RETURNS bool STABLE SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE id int8 := locker::text; own int8 := pg_current_xact_id()::xid::text; members xid[] := ARRAY[locker];
+    epoch int8 := pg_current_xact_id()::text::int8 - own; multixacts int8 := txstore_real_mxid_age('1'); BEGIN
+    IF id = 0 OR multixacts >= own OR id > multixacts AND id < own THEN RETURN false; END IF;
+    IF id < own THEN members := ARRAY(SELECT xid FROM pg_get_multixact_members(locker)); END IF;
+    RETURN (SELECT bool_and(member::text::int8 > own AND pg_xact_status((epoch + member::text::int8)::text::xid8) = 'aborted')
+        FROM unnest(members) AS member);
+END $$;
+
 -- It would show the texts of other roles, and the names of our prepared statements (client/prepared.py).
 REVOKE EXECUTE ON FUNCTION txstore_real_pg_prepared_statement FROM PUBLIC;

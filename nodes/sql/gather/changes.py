@@ -303,25 +303,28 @@ def _children_read(
 ) -> ReadPlan:
     """Returns the read of the children of the `changed` parents that have these keys."""
     read_plan = children.find(context, keys)
-    if read_plan.access_path == "scan":
-        wanted = set(keys)
-        table = changed.table
-        parent_keys = [key_of(table, row) for row in changed.removed if parents.key_in(row) in wanted]
-        read_plan.finds_children = True
-        read_plan.parents = ReadPlan(context, table, read_fragments.by_keys(context, table, parent_keys), "by key")
+    wanted = set(keys)
+    table = changed.table
+    parent_keys = [key_of(table, row) for row in changed.removed if parents.key_in(row) in wanted]
+    read_plan.finds_children = True
+    read_plan.parents = ReadPlan(context, table, read_fragments.by_keys(context, table, parent_keys), "by key")
     return read_plan
 
 
 def conflict_context(context: ReadContext, plan: GatherPlan) -> ReadContext:
-    """Returns the context in which a statement looks for conflicts. DO NOTHING keeps no lock on those that it finds."""
+    """Returns the context in which a statement looks for conflicts.
+
+    ON CONFLICT keeps none of these locks. It locks a row for longer by writing it, or else by a row mark.
+    """
     return ReadContext(
         context.statement,
         context.shards,
         writes=True,
         max_rows=context.max_rows,
         row_mode=LockMode.NX,
-        is_brief=plan.skips_conflicts,
+        is_brief=plan.resolves_conflicts,
         is_optional=plan.only_adds_rows and not plan.runs_code,
+        may_lock_unchanged=plan.resolves_conflicts and not plan.skips_conflicts,
     )
 
 
@@ -377,10 +380,11 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
         return repr([row[position] for position in (*table.primary_key, *columns)])
 
     # A removed row is unchanged if an added one has the same `identity`. That does not hold if rows may have exchanged
-    # their primary keys, or were deleted and inserted again.
+    # their primary keys, unless it is known to have kept its own. Nor does it if rows were deleted and inserted again.
     overlaps_pk = bool(set(columns) & set(table.primary_key))
-    can_match = (not overlaps_pk or len(changed.removed) == 1) and not plan.may_replace_rows
-    unchanged = {identity(row) for row in changed.added if can_match and not table.has_hidden_key}
+    may_exchange = overlaps_pk and len(changed.removed) > 1
+    comparable = [] if plan.may_replace_rows or table.has_hidden_key else changed.added
+    unchanged = {identity(row) for row in comparable if not may_exchange or key_of(table, row) in changed.updated_keys}
     keys = dict.fromkeys(parent.key_in(row) for row in changed.removed if identity(row) not in unchanged)
     return [key for key in keys if None not in key]
 

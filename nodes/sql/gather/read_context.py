@@ -25,6 +25,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     at_snapshot: bool = False  # a statement that locks other rows reads these without locks
     is_brief: bool = False  # the statement relies on these rows only until it ends (`Lock.is_brief`)
     is_optional: bool = False  # it only needs to know that they exist (`Lock.is_optional`)
+    may_lock_unchanged: bool = False  # ON CONFLICT DO UPDATE may lock these rows, and yet leave them as they are
 
     @property
     def mode(self) -> LockMode:

@@ -47,8 +47,8 @@ def read(
 
     A `window` gives each shard its share of the filter's limit.
     """
-    is_whole = window is None and not row_filter.limit and row_filter.after is None
-    if len(keys) > MAX_LOCKED_KEYS and is_whole and (context.writes or context.row_mode) and not context.at_snapshot:
+    may_split = window is None and row_filter.after is None
+    if len(keys) > MAX_LOCKED_KEYS and may_split and (context.writes or context.row_mode) and not context.at_snapshot:
         return in_locked_groups(context, table, keys, row_filter)
     search = _Search(context, table, keys, row_filter)
     chunk_size = MAX_VALUES // max(len(keys[0]), 1)
@@ -148,7 +148,13 @@ class _Search:
             is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
             wanted = -1 if is_page else row_filter.limit or -1
             self._row_locks = RowLocks(
-                context.mode, WaitPolicy.SKIP_LOCKED, len(names), wanted, context.defers_locks, is_page
+                context.mode,
+                WaitPolicy.SKIP_LOCKED,
+                len(names),
+                wanted,
+                context.defers_locks,
+                is_page,
+                is_brief=context.is_brief,
             )
         else:
             max_bytes = row_filter.max_bytes(context.shards)

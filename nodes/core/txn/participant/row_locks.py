@@ -29,6 +29,7 @@ from nodes.core.engine import Evaluation
 from nodes.core.locks import COARSE, MODES, LockTable, Mode, Resource
 from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
+from nodes.core.txn.participant.lock_planning import planned_locks
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
 from nodes.sql.fragments import Fragment, ShardRows
@@ -137,7 +138,8 @@ class RowLocker:
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait == WaitPolicy.NOWAIT:
                 required = _planned(fragment)
-                if not self._try_lock(active, required):
+                lasting, brief = planned_locks([fragment], {}, active.is_weak)
+                if not self._try_lock(active, list(lasting.items()), list(brief.items())):
                     return self._not_available(active, fragment, required)
         return None
 
@@ -211,8 +213,11 @@ class RowLocker:
                 return Evaluation([], [], outdated), []
             if row_locks.wait == WaitPolicy.WAIT:
                 blocking += required
-            elif not row_locks.defers_locks and not self._try_lock(active, required):
-                return Evaluation([], [], self._not_available(active, fragment, required)), []
+            elif not row_locks.defers_locks:
+                brief = [lock for lock in required if lock[0][1]] if row_locks.is_brief and active.is_weak else []
+                lasting = [lock for lock in required if not lock[0][1]] if brief else required
+                if not self._try_lock(active, lasting, brief):
+                    return Evaluation([], [], self._not_available(active, fragment, required)), []
             evaluation.rows[index] = ShardRows([row[: -row_locks.keys] for row in returned], len(returned))
         return evaluation, blocking
 
@@ -257,11 +262,11 @@ class RowLocker:
         """Tries to take the planned locks of a SKIP LOCKED fragment, and returns whether they were free."""
         return self._try_lock(active, _planned(fragment))
 
-    def _try_lock(self, active: ActiveTxn, required: LockList) -> bool:
+    def _try_lock(self, active: ActiveTxn, required: LockList, brief: Sequence[tuple[Resource, Mode]] = ()) -> bool:
         """Takes all these locks if they are free, and otherwise none."""
-        if not self._is_free(active, required):
+        if not self._is_free(active, [*required, *brief]):
             return False
-        if not self._locks.request(active.txn, active.priority, required):
+        if not self._locks.request(active.txn, active.priority, required, brief):
             active.is_woundable = False  # or those that it passes would abort it
             self._locks.skip_queue(active.txn)
         return True

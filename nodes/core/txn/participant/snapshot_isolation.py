@@ -75,8 +75,8 @@ def check_locked(
         for table, prefixes in _by_table(resources).items():
             if table in active.last_commits:
                 has_changed = active.last_commits[table] > fragment.unchanged_since and not fragment.is_insert
-            else:  # new entries of an index need not count, because the next step reads their rows and checks those
-                has_changed = _has_changed(state, fragment, table, prefixes, counts_new_entries=False)
+            else:  # if it returns the new entries of an index, the next step reads their rows and checks those
+                has_changed = _has_changed(state, fragment, table, prefixes, counts_new_entries=not fragment.sql)
             if has_changed:
                 return concurrent_update().info
     except StoreError as error:

@@ -37,14 +37,20 @@ def play(table: LockTable, rng: random.Random, spills: bool) -> list[Any]:
         if rng.random() < 0.1:
             answers.append(table.release(txn))
         elif not table.is_waiting(txn):
-            table.checkpoint(txn, statement)
+            if txn not in table._undo_logs or rng.random() < 0.5:
+                if txn in table._undo_logs:
+                    answers.append(table.release_brief(txn))
+                table.checkpoint(txn, statement)
             if spills:
                 table.spill(txn, SqliteLockFile)
-            if rng.random() < 0.2:
-                answers.append(table.roll_back(txn, statement - rng.randint(0, 20), lambda resource: False))
+            if rng.random() < 0.15:
+                answers.append(table.roll_back(txn, table._undo_logs[txn][-1][0] - rng.randint(0, 20), lambda _: False))
+            elif rng.random() < 0.15:
+                table.make_brief(txn)
             else:
                 wanted = rows(rng.choice(ROW_MODES), *rng.sample(range(30), 3))
-                answers.append(table.request(txn, txn, wanted))
+                lasting = rng.randint(1, 4)
+                answers.append(table.request(txn, txn, wanted[:lasting], wanted[lasting:]))
         answers.append([sorted(table.holders_against(waiter)) for waiter in table.waiting()])
         answers.append([sorted(table.conflicting(rows(mode, rng.randrange(30)))) for mode in ROW_MODES])
     return answers
