@@ -115,8 +115,8 @@ class RowMarks:
         """Locks those of the `rows` that PostgreSQL has locked. Raises `concurrent_update` if one has changed since the
         snapshot.
 
-        After an error, or if ON CONFLICT may skip a row, it also locks all searched rows of the tables that the statement writes.
-        The error or the conflict may be due to a row that another transaction is just deleting, and PostgreSQL does not
+        After an error, or if ON CONFLICT may skip a row, it also locks all searched rows of the written tables. The
+        error or the conflict may be due to a row that another transaction is just deleting, and PostgreSQL does not
         say which row that is.
         """
         reads = self._reads

@@ -14,6 +14,7 @@ messages are lost or nodes are down, so only the time since the last fault count
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any
 
@@ -130,7 +131,10 @@ class LockMonitor:
         lasting, brief = planned_locks(active.fragments, {}, active.is_weak)
         wanted = [*lasting.items(), *brief.items()]
         if active.is_weak and not is_evaluating and not active.images:  # see needless_waits.py
-            wanted = [(resource, mode) for resource, mode in lasting.items() if mode != Mode.KS]
+            is_free = partial(participant.locks.is_free, active.txn, active.priority)
+            # It may do without a key's lock only if that is in another's hands, and never without one for a write.
+            kept = [lock for lock in lasting.items() if lock[1] != Mode.KS]
+            wanted = [lock for lock in wanted if lock in kept or not lock[0][1] or is_free([lock])]
         message = f"{name}: {active.txn.hex()} is evaluated without the locks of its plan"
         require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 
