@@ -15,7 +15,7 @@ when that gives something up. So a release costs the same however long the queue
 and Scott 1991).
 
 A lock lasts until its transaction ends, with two exceptions. `roll_back` gives back all that was granted since a
-*checkpoint*, which each statement sets. And a *brief* lock ends with its statement (`release_brief`), unless that has
+*checkpoint*, which each statement sets. And a *short* lock ends with its statement (`release_short`), unless that has
 also requested it as a lasting one.
 
 A large transaction *spills* its locks on rows and prefixes to a file, where they count as before (spilled_locks.py).
@@ -171,7 +171,7 @@ class LockTable:
         # A transaction has a record for each checkpoint, oldest first: the number of the statement, and the modes that
         # its grants have replaced (None: it had no lock).
         self._undo_logs: dict[bytes, list[tuple[int, Modes]]] = {}
-        self._after_brief: dict[bytes, Modes] = {}  # the modes that remain when a transaction's brief locks end
+        self._after_short: dict[bytes, Modes] = {}  # the modes that remain when a transaction's short locks end
         self._spilled: dict[bytes, SpilledLocks] = {}
         self.reservations: dict[bytes, Reservation] = {}  # by priority
 
@@ -182,16 +182,16 @@ class LockTable:
         txn: bytes,
         priority: bytes,
         requested: Iterable[tuple[Resource, Mode]],
-        brief: Sequence[tuple[Resource, Mode]] = (),
+        short: Sequence[tuple[Resource, Mode]] = (),
     ) -> bool:
-        """Grants all locks, the lasting `requested` ones and the `brief` ones, and returns True. Or it queues `txn` and
+        """Grants all locks, the lasting `requested` ones and the `short` ones, and returns True. Or it queues `txn` and
         returns False. `victims_of` then names the younger holders in its way.
         """
         assert txn not in self._waiters, "a transaction waits for one request at a time"
         waiter = Waiter(txn, priority, list(requested))
-        if brief or txn in self._after_brief:
-            self._note_durations(txn, waiter.requested, brief)
-            waiter.requested.extend(brief)
+        if short or txn in self._after_short:
+            self._note_durations(txn, waiter.requested, short)
+            waiter.requested.extend(short)
         blocker = self._find_blocker(waiter)
         if not blocker:
             self._grant(waiter)
@@ -273,22 +273,22 @@ class LockTable:
         counts = self._counts.get(txn, {})
         if len(held) - len(counts) - counts.get(CATALOG_TABLE, 0) <= MAX_LOCKS:
             return
-        after_brief = self._after_brief.get(txn, {})
+        after_short = self._after_short.get(txn, {})
         lasting: Modes = {}
-        brief: list[tuple[int, bytes, int, int]] = []
+        short: list[tuple[int, bytes, int, int]] = []
         for resource in [node for node in held if node[1] and node[0] != CATALOG_TABLE]:
             mode = held.pop(resource)
             counts[resource[0]] -= 1
             self._drop_holder(txn, resource, mode)
             lasting[resource] = mode
-            if resource in after_brief and _is_stronger(mode, remaining := after_brief.pop(resource)):
+            if resource in after_short and _is_stronger(mode, remaining := after_short.pop(resource)):
                 lasting[resource] = remaining
-                brief.append((resource[0], resource[1], self._undo_logs[txn][-1][0], int(mode)))
+                short.append((resource[0], resource[1], self._undo_logs[txn][-1][0], int(mode)))
         if txn not in self._spilled:
             self._spilled[txn] = SpilledLocks(new_file())
         self._spilled[txn].add(self._by_statement(txn, lasting))
-        if brief:
-            self._spilled[txn].add(brief, is_brief=True)
+        if short:
+            self._spilled[txn].add(short, is_short=True)
 
     def _by_statement(self, txn: bytes, modes: Modes) -> list[tuple[int, bytes, int, int]]:
         """Takes the nodes of `modes` out of the undo log. Returns (table, key, statement, mode) for each mode that a
@@ -312,9 +312,9 @@ class LockTable:
         if undo_log and not undo_log[-1][1]:
             undo_log.pop()
         undo_log.append((statement, {}))
-        self._after_brief.pop(txn, None)
+        self._after_short.pop(txn, None)
         if txn in self._spilled:
-            self._spilled[txn].brief_batches.clear()
+            self._spilled[txn].short_batches.clear()
 
     def _since_checkpoint(self, txn: bytes) -> Modes | None:
         """Returns the latest record of the undo log, or None if `txn` has no checkpoint."""
@@ -335,25 +335,25 @@ class LockTable:
             self._spilled[txn].roll_back(statement)
         return self._weaken(txn, {node: mode for node, mode in earlier.items() if not must_stay(node)})
 
-    def make_brief(self, txn: bytes) -> None:
-        """Turns the locks that `txn` has taken on keys since its checkpoint into brief ones."""
+    def make_short(self, txn: bytes) -> None:
+        """Turns the locks that `txn` has taken on keys since its checkpoint into short ones."""
         replaced = {resource: mode for resource, mode in self._undo_logs[txn][-1][1].items() if resource[1]}
         if replaced:
-            self._after_brief.setdefault(txn, {}).update(replaced)
+            self._after_short.setdefault(txn, {}).update(replaced)
         if txn in self._spilled:
-            self._spilled[txn].make_brief()
+            self._spilled[txn].make_short()
 
-    def release_brief(self, txn: bytes) -> list[bytes]:
+    def release_short(self, txn: bytes) -> list[bytes]:
         if txn in self._spilled:
-            self._spilled[txn].release_brief(self._undo_logs[txn][-1][0])
-        return self._weaken(txn, self._after_brief.pop(txn, {}))
+            self._spilled[txn].release_short(self._undo_logs[txn][-1][0])
+        return self._weaken(txn, self._after_short.pop(txn, {}))
 
     def _note_durations(
-        self, txn: bytes, lasting: Sequence[tuple[Resource, Mode]], brief: Sequence[tuple[Resource, Mode]]
+        self, txn: bytes, lasting: Sequence[tuple[Resource, Mode]], short: Sequence[tuple[Resource, Mode]]
     ) -> None:
-        remaining = self._after_brief.setdefault(txn, {})
+        remaining = self._after_short.setdefault(txn, {})
         held = self.held_by(txn)
-        for resource, _ in brief:
+        for resource, _ in short:
             remaining.setdefault(resource, held.get(resource))
         for resource, mode in lasting:
             if resource in remaining:
@@ -425,9 +425,9 @@ class LockTable:
         return self._held.get(txn, {})
 
     def lasting_of(self, txn: bytes) -> dict[Resource, Mode]:
-        """Works like `held_by`, without the brief locks. Whoever needs one of those for longer must request it."""
+        """Works like `held_by`, without the short locks. Whoever needs one of those for longer must request it."""
         held = self.held_by(txn)
-        remaining = self._after_brief.get(txn)
+        remaining = self._after_short.get(txn)
         if not remaining:
             return held
         lasting = dict(held)
@@ -438,11 +438,11 @@ class LockTable:
                 lasting[resource] = mode
         return lasting
 
-    def has_brief(self, txn: bytes) -> bool:
-        """Returns whether `release_brief` has anything to do."""
-        if txn in self._spilled and self._spilled[txn].brief_batches:
+    def has_short(self, txn: bytes) -> bool:
+        """Returns whether `release_short` has anything to do."""
+        if txn in self._spilled and self._spilled[txn].short_batches:
             return True
-        remaining = self._after_brief.get(txn)
+        remaining = self._after_short.get(txn)
         if not remaining:
             return False
         held = self.held_by(txn)
@@ -635,7 +635,7 @@ class LockTable:
         self._counts.pop(txn, None)
         self._priorities.pop(txn, None)
         self._undo_logs.pop(txn, None)
-        self._after_brief.pop(txn, None)
+        self._after_short.pop(txn, None)
 
     def _drop_holder(self, txn: bytes, resource: Resource, mode: Mode) -> None:
         holders = self._holders[resource]

@@ -2,7 +2,7 @@
 
 They go to a temporary file in numbered *batches*, each lock with the statement that took it. A rollback to a savepoint
 leaves the file as it is, and only notes for each batch from which statement on its locks are void. The end of a
-statement's brief locks is noted likewise. So neither that, nor a rollback, nor the end of the transaction takes longer
+statement's short locks is noted likewise. So neither that, nor a rollback, nor the end of the transaction takes longer
 with more locks.
 
 Only the leader has the file. Without it, the transaction counts as holding X on everything in its tables. That is the
@@ -27,14 +27,14 @@ class SpilledLocks:
         self.tables = set(tables)
         self._file = file
         self._void_from: list[int] = []  # a statement for each batch
-        self.brief_batches: list[int] = []  # in these, the locks of the running statement end with it
+        self.short_batches: list[int] = []  # in these, the locks of the running statement end with it
 
-    def add(self, locks: Sequence[tuple[int, bytes, int, int]], is_brief: bool = False) -> None:
+    def add(self, locks: Sequence[tuple[int, bytes, int, int]], is_short: bool = False) -> None:
         """Adds a batch of (table, key, statement, mode)."""
         batch = len(self._void_from)
         self._void_from.append(_NO_STATEMENT)
-        if is_brief:
-            self.brief_batches.append(batch)
+        if is_short:
+            self.short_batches.append(batch)
         self.tables.update([lock[0] for lock in locks])
         try:
             if self._file is not None:
@@ -59,15 +59,15 @@ class SpilledLocks:
         """Gives up the locks that this statement and the later ones have taken."""
         self._void_from = [min(void_from, statement) for void_from in self._void_from]
 
-    def make_brief(self) -> None:
-        """Turns all locks that the running statement has spilled so far into brief ones."""
-        self.brief_batches = list(range(len(self._void_from)))
+    def make_short(self) -> None:
+        """Turns all locks that the running statement has spilled so far into short ones."""
+        self.short_batches = list(range(len(self._void_from)))
 
-    def release_brief(self, statement: int) -> None:
-        """Gives up the brief locks of the running `statement`."""
-        for batch in self.brief_batches:
+    def release_short(self, statement: int) -> None:
+        """Gives up the short locks of the running `statement`."""
+        for batch in self.short_batches:
             self._void_from[batch] = min(self._void_from[batch], statement)
-        self.brief_batches = []
+        self.short_batches = []
 
     def close(self) -> None:
         if self._file is not None:

@@ -312,7 +312,7 @@ class InteractiveTxn:
         if outage is not None and not all(state.bound.reads_only for state in states):
             raise StoreError.of(outage)
         access.allows_buffering = _allows_buffering(statements, states[0].bound)
-        self.session.is_weak = statements[0].isolation is not Isolation.SERIALIZABLE
+        self.session.is_nonserializable = statements[0].isolation is not Isolation.SERIALIZABLE
         access.repeatable_ts = 0 if reads_latest else self._repeatable_ts
         try:
             if access.buffered and not access.allows_buffering:

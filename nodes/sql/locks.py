@@ -32,14 +32,14 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/transactions.md#locks).
 
     `table` is an entry's id or its `definition_id`. `key` is an encoded key or key prefix (`keys.encode`), or b"" for
-    the whole table on that shard. Below SERIALIZABLE, one that `is_brief` ends with its statement. One that also
+    the whole table on that shard. Below SERIALIZABLE, one that `is_short` ends with its statement. One that also
     `is_optional` may be left out if its row exists, because that is all that the statement needs to know.
     """
 
     table: int
     key: bytes
     mode: LockMode
-    is_brief: bool = False
+    is_short: bool = False
     is_optional: bool = False
 
     @property
@@ -77,4 +77,4 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     defers_locks: bool = False
     is_page: bool = False
     is_key_share: bool = False  # the clause is FOR KEY SHARE, for which `mode` S is stronger than needed
-    is_brief: bool = False  # as in `Lock`, for the rows of SKIP LOCKED
+    is_short: bool = False  # as in `Lock`, for the rows of SKIP LOCKED

@@ -190,7 +190,7 @@ def test_a_large_write_whose_trigger_reads_runs_again_only_until_it_has_its_lock
         assert refresh.call_count == 1
 
 
-# -- searches under brief locks
+# -- searches under short locks
 
 
 @pytest.mark.long

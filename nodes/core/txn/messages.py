@@ -62,7 +62,7 @@ class RestartStep(IntEnum):
     # This step then requests the locks that the statement was waiting for, so that a real deadlock stays visible, and
     # the statement does not run into the same wait again.
     AWAIT = 2
-    RELEASE_BRIEF = 3  # ends a statement that has left brief locks (nodes/core/locks.py)
+    RELEASE_SHORT = 3  # ends a statement that has left short locks (nodes/core/locks.py)
     ROLL_BACK = 4  # gives up the locks of all statements from `Execute.undone_statement` on
 
 
@@ -102,8 +102,8 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     It waits for its planned locks only if they name committed rows that meet its conditions, as that search would.
     Otherwise it fails with WOULD_WAIT too. A one-shot request may probe as well.
 
-    The fragments of a statement below SERIALIZABLE are `is_weak`: they may have brief locks, and wait only where
-    PostgreSQL would. If a step `is_new_run`, all earlier steps of its statement are undone, and their locks turn brief.
+    The fragments of a step that `is_nonserializable` may have short locks, and wait only where they would in
+    PostgreSQL. If a step `is_new_run`, all earlier steps of its statement are undone, and their locks turn short.
     """
 
     txn: bytes
@@ -122,7 +122,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     is_interactive: bool = False
     prepares: bool = False
     probes: bool = False
-    is_weak: bool = False
+    is_nonserializable: bool = False
     is_new_run: bool = False
     undone_statement: int = 0
     kept_until: int = 0
@@ -158,7 +158,7 @@ class StepResponse(msgspec.Struct, array_like=True, tag=24):
     version: int = -1
     is_prepared: bool = False
     may_spill: bool = False
-    has_brief_locks: bool = False
+    has_short_locks: bool = False
 
 
 class Finished(msgspec.Struct, array_like=True, tag=3):

@@ -9,7 +9,7 @@ decides what they mean:
 | `SnapshotAccess` | reads at one timestamp, without locks |
 | `LockingAccess` | is a step of a transaction. This class also has the transaction's state in the gateway |
 | `TxnSnapshotAccess` | reads a snapshot together with the transaction's own writes |
-| `BriefLockAccess` | is a step whose locks end with the statement, in place of such a read |
+| `ShortLockAccess` | is a step whose locks end with the statement, in place of such a read |
 | `LatestAccess` | is a step that ignores the transaction's snapshot, for the checks of constraints |
 | `CheckingAccess` | is a step of writes that ends with such checks |
 | `PreparingAccess` | is the step that also prepares the transaction |
@@ -414,8 +414,8 @@ class LockingAccess(ShardAccess):
         try:
             result = await with_restarts(work, prepare_restart or partial(self.start_over, deadline))
             # The commit of a one-shot request follows at once.
-            if self.session.is_interactive and (shards := self.session.shards_with_brief_locks()):
-                await self._step({shard: [NO_OP] for shard in shards}, deadline, RestartStep.RELEASE_BRIEF)
+            if self.session.is_interactive and (shards := self.session.shards_with_short_locks()):
+                await self._step({shard: [NO_OP] for shard in shards}, deadline, RestartStep.RELEASE_SHORT)
             return result
         finally:
             self.end_statement()
@@ -786,9 +786,9 @@ def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, LockMode]]:
     # SKIP LOCKED has the keys of its chosen rows only as parameters, so these stand in for a key.
     if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED and not fragment.rows.defers_locks:
         return [(fragment.tables[0][0], repr(fragment.params).encode(), fragment.rows.mode)]
-    # A shard may skip a brief lock, so that must not count as keeping its row unchanged.
+    # A shard may skip a short lock, so that must not count as keeping its row unchanged.
     locks = [lock for lock in fragment.locks if not lock.is_intention]
-    return [(lock.table, lock.key, LockMode.S if lock.is_brief else lock.mode) for lock in locks]
+    return [(lock.table, lock.key, LockMode.S if lock.is_short else lock.mode) for lock in locks]
 
 
 class LatestAccess(ShardAccess):
@@ -801,7 +801,7 @@ class LatestAccess(ShardAccess):
         return self._locking.run_on_latest(parts, deadline)
 
 
-class BriefLockAccess(ShardAccess):
+class ShortLockAccess(ShardAccess):
     """Serves the searches of a statement for which no snapshot will do. They read the latest rows, and hold off their
     writers until the statement ends.
     """
@@ -811,13 +811,13 @@ class BriefLockAccess(ShardAccess):
         self._locking = locking
 
     def run(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
-        step = {shard: list(map(_with_brief_locks, fragments)) for shard, fragments in parts.items()}
+        step = {shard: list(map(_with_short_locks, fragments)) for shard, fragments in parts.items()}
         return self._locking.run_on_latest(step, deadline)
 
 
-def _with_brief_locks(fragment: Fragment) -> Fragment:
+def _with_short_locks(fragment: Fragment) -> Fragment:
     """Returns a read that keeps only its intention locks. A plan check keeps its table's definition by such a one."""
-    return replace(fragment, locks=[replace(lock, is_brief=not lock.is_intention) for lock in fragment.locks])
+    return replace(fragment, locks=[replace(lock, is_short=not lock.is_intention) for lock in fragment.locks])
 
 
 class CheckingAccess(ShardAccess):

@@ -597,14 +597,14 @@ class CodeRunner:
         has_gone_astray = run.may_have_secret_keys and (self._has_new_rows or not run.is_complete)
         dependent_reads = [] if has_gone_astray and self._discovery.reads_whole_tables else run.result.dependent_reads
         # A later run may write a row that this one has skipped. So only a snapshot spares it the wait for that row.
-        if any(read.context.is_brief for read in dependent_reads):
+        if any(read.context.is_short for read in dependent_reads):
             await self._reads.choose_snapshot()
         has_new_marks = False
         for read, fetched in zip(dependent_reads, await self._add_rows(dependent_reads), strict=True):
             if fetched is None or fetched.packed:
                 self._clock_readings = self._clock_readings[: run.readings_before_writes]
                 if read.context.may_lock_unchanged:
-                    has_new_marks |= self._marks.note_brief(conflict_scan(self._rows.position_of(read.table.id)))
+                    has_new_marks |= self._marks.note_short(conflict_scan(self._rows.position_of(read.table.id)))
         for id in run.result.needed_tables:
             await self._write_whole_to_files(self._rows.position_of(id))
         if not (run.may_have_secret_keys and (self._has_new_rows or not run.is_complete)):
@@ -746,8 +746,8 @@ class CodeRunner:
         """
         tables = [self._rows.position_of(plan.table.id) for plan in plans]
         for plan, table in zip(plans, tables, strict=True):
-            if plan.context.is_brief:
-                self._marks.note_brief(self._unlocked[table][0])
+            if plan.context.is_short:
+                self._marks.note_short(self._unlocked[table][0])
         locked = await lock_chosen(self._reads, plans, [self._unlocked[table][1] for table in tables], self._add_rows)
         for table, count in zip(tables, locked.counts, strict=True):
             if table in self._wanted:

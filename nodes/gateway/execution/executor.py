@@ -256,9 +256,9 @@ class StatementRun:
         if bound.kind == PlanKind.DDL or (first.context.temp_schema and _empties_on_commit(gateway, states)):
             return None
         # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
-        is_weak = first.isolation is not Isolation.SERIALIZABLE
+        is_nonserializable = first.isolation is not Isolation.SERIALIZABLE
         probes = False
-        for state in states if is_weak else ():
+        for state in states if is_nonserializable else ():
             if isolation.searches_by_key(state):
                 probes = True
             elif isolation.has_pushed_search(state.bound):
@@ -270,7 +270,7 @@ class StatementRun:
             single = await as_single_round(gateway, states[0], bound.gathered, self._deadline)
         if single is not None:
             single.lock_timeout_ms = first.lock_timeout_ms
-            single.is_weak = is_weak
+            single.is_nonserializable = is_nonserializable
             single.probes = probes
         return single
 
@@ -293,7 +293,7 @@ class StatementRun:
         first = self.statements[0]
         self.now_us = now_us
         access.session.lock_timeout_ms = first.lock_timeout_ms
-        access.session.is_weak = first.isolation is not Isolation.SERIALIZABLE
+        access.session.is_nonserializable = first.isolation is not Isolation.SERIALIZABLE
         access.note_context(first.context)
         if first.fires_triggers:
             return self._run_triggers(access, first)
@@ -416,7 +416,7 @@ class StatementRun:
             case Reason.GAVE_WAY | Reason.BUFFERED_ENTRIES:
                 self._forget_runs()
                 return await access.start_over(self._deadline, failure)
-            case Reason.ROW_CHANGED if not may_renew_snapshot and search is not Search.UNDER_BRIEF_LOCKS:
+            case Reason.ROW_CHANGED if not may_renew_snapshot and search is not Search.UNDER_SHORT_LOCKS:
                 return False
             case Reason.ROW_CHANGED if may_renew_snapshot and self._outdated_snapshots + 1 < isolation.MAX_SNAPSHOTS:
                 self._outdated_snapshots += 1
@@ -424,7 +424,7 @@ class StatementRun:
                 return True  # it keeps its plans and its locks
             case Reason.ROW_CHANGED | Reason.SNAPSHOT_UNFIT if may_renew_snapshot:
                 await access.release_statement(self._deadline)
-                self._search = Search.UNDER_BRIEF_LOCKS
+                self._search = Search.UNDER_SHORT_LOCKS
                 return True
             case Reason.ROW_CHANGED | Reason.SNAPSHOT_UNFIT | Reason.SEARCH_ABANDONED if search is not None:
                 self._abandoned.append(search if search is Search.BY_KEY else Search.IN_SNAPSHOT)
@@ -522,7 +522,7 @@ class Searcher:
                 return self._without_locks(states)
             case Search.BY_KEY:
                 return self._by_key(states)
-            case Search.IN_SNAPSHOT | Search.UNDER_BRIEF_LOCKS:
+            case Search.IN_SNAPSHOT | Search.UNDER_SHORT_LOCKS:
                 # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
                 if first.drawn and first.bound.gathered is not None and len(states) == 1:
                     first.amend(unused=first.drawn)
@@ -569,13 +569,13 @@ class Searcher:
             return await access.with_verified_errors(self.executor.run(states), self._deadline)
 
     async def find_then_lock(self, way: Search, work: Callable[[], Awaitable[T]], has_several_queries: bool) -> T:
-        """Runs `work` IN_SNAPSHOT or UNDER_BRIEF_LOCKS, so that only the rows it changes or chooses stay locked."""
+        """Runs `work` IN_SNAPSHOT or UNDER_SHORT_LOCKS, so that only the rows it changes or chooses stay locked."""
         search = SnapshotSearch(self._gateway.reads, self.access, self._user, self._deadline)
         searching = partial(self.executor.searching_in, work)
         if way is Search.IN_SNAPSHOT:
             running = search.run(searching, has_several_queries)
         else:
-            running = search.run_under_brief_locks(searching)
+            running = search.run_under_short_locks(searching)
         return await self.access.with_verified_errors(running, self._deadline)
 
 
@@ -601,7 +601,7 @@ class Executor:
         self._user = user
         self._deadline = deadline
         self._catalog_ts = catalog_ts
-        self._searches: ShardAccess | None = None  # while it searches IN_SNAPSHOT or UNDER_BRIEF_LOCKS
+        self._searches: ShardAccess | None = None  # while it searches IN_SNAPSHOT or UNDER_SHORT_LOCKS
 
     def run(self, states: list[RunState]) -> Awaitable[Results]:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""

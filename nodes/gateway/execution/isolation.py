@@ -3,7 +3,7 @@
 Under SERIALIZABLE, a statement locks all that it searches. Below that level, a plain query takes no locks, and any
 other statement locks only the rows that it changes or returns. Each of its ways to search falls back to the next:
 
-    BY_KEY ── a key names no row ──> IN_SNAPSHOT ── too many conflicts ──> UNDER_BRIEF_LOCKS ──> UNDER_LOCKS
+    BY_KEY ── a key names no row ──> IN_SNAPSHOT ── too many conflicts ──> UNDER_SHORT_LOCKS ──> UNDER_LOCKS
 
 Only code needs the last one under READ COMMITTED, if its run cannot tell which rows it has locked. REPEATABLE READ
 skips the third.
@@ -25,9 +25,9 @@ from msgspec.structs import replace
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.access import (
-    BriefLockAccess,
     LockingAccess,
     ShardAccess,
+    ShortLockAccess,
     SnapshotAccess,
     TxnSnapshotAccess,
 )
@@ -58,7 +58,7 @@ class Search(Enum):
     WITHOUT_LOCKS = auto()  # it only reads a snapshot
     BY_KEY = auto()  # it locks the keys that it names, and gives back those whose rows it does not need
     IN_SNAPSHOT = auto()  # it reads without locks, and then locks the rows that it has chosen
-    UNDER_BRIEF_LOCKS = auto()  # likewise, but it holds off the writers of all that it searches until it ends
+    UNDER_SHORT_LOCKS = auto()  # likewise, but it holds off the writers of all that it searches until it ends
     UNDER_LOCKS = auto()  # it locks all that it searches
 
 
@@ -230,10 +230,10 @@ class SnapshotSearch:
         finally:
             access.snapshot = None
 
-    async def run_under_brief_locks(self, work: Callable[[ShardAccess], Awaitable[T]]) -> T:
+    async def run_under_short_locks(self, work: Callable[[ShardAccess], Awaitable[T]]) -> T:
         """Works like `run`, but no row that `work` has searched can change before its statement ends."""
         with self._access.atomic(_SAVEPOINT):
-            return await work(BriefLockAccess(self._access))
+            return await work(ShortLockAccess(self._access))
 
     async def _refreshed(self, work: Awaitable[T], searches: TxnSnapshotAccess) -> T:
         """Runs `work`, and then checks that the searches of several queries would still find the same rows. It also

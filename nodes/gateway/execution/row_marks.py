@@ -2,7 +2,7 @@
 
 Below SERIALIZABLE, a statement's scans read a snapshot (isolation.py). Its writes lock their rows, and `RowMarks` locks
 those of FOR UPDATE, which PostgreSQL calls a *row mark*. Conflicts, cascades and constraints read under locks at every
-level. Those of conflicts are brief, so a row that ON CONFLICT DO UPDATE locks without changing it needs a mark too.
+level. Those of conflicts are short, so a row that ON CONFLICT DO UPDATE locks without changing it needs a mark too.
 
 At every level, the scans of SKIP LOCKED read the free rows without locking them, and PostgreSQL chooses among them.
 `lock_chosen` then locks these, before any write.
@@ -57,7 +57,7 @@ class RowMarks:
         self.by_table: dict[int, list[Scan]] = {}
         self._reads = reads
         self._searched: set[int] = set()  # the tables that it has searched, and not just read for SKIP LOCKED
-        self._already_locked: set[int] = set()  # the tables that only `note_brief` has marked
+        self._already_locked: set[int] = set()  # the tables that only `note_short` has marked
         self._locked: list[_Rows] = []  # what `lock` has locked last
 
     def note(self, plan: GatherPlan) -> None:
@@ -79,14 +79,14 @@ class RowMarks:
         # Code marks a table only once it has met a conflict there.
         if plan.resolves_conflicts and not plan.skips_conflicts and not plan.runs_code:
             for table in plan.written:
-                self.note_brief(conflict_scan(table))
+                self.note_short(conflict_scan(table))
 
-    def note_brief(self, scan: Scan) -> bool:
-        """Notes a scan whose rows have brief locks, which must last if PostgreSQL still holds them in the end. Returns
+    def note_short(self, scan: Scan) -> bool:
+        """Notes a scan whose rows have short locks, which must last if PostgreSQL still holds them in the end. Returns
         whether its table was not marked before.
         """
         writer = self._reads.access.writer
-        if writer is None or not writer.session.is_weak:
+        if writer is None or not writer.session.is_nonserializable:
             return False
         is_new = scan.table not in self.by_table
         if is_new:
@@ -154,14 +154,14 @@ class RowMarks:
     ) -> None:
         """Locks the `wanted` rows, and reads only the columns of their table's projection, if it has one.
 
-        It leaves out those that have brief locks, and that the `steps` will write.
+        It leaves out those that have short locks, and that the `steps` will write.
         """
         reads = self._reads
         read_plans = []
         for position, packed, hold in wanted:
             table = plan.tables[position].table
             locking = self._locking_context(plan, context, position)
-            locking = msgspec.structs.replace(locking, is_brief=hold is not _Hold.LASTING)
+            locking = msgspec.structs.replace(locking, is_short=hold is not _Hold.LASTING)
             reread = RereadRows(locking, table, packed, projections.get(position, ()))
             reread.steps = steps if position in self._already_locked and hold is _Hold.LASTING else []
             parts: FragmentsByShard = await reads.compute(reread)

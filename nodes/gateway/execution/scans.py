@@ -195,7 +195,7 @@ class ScanReader:
         joined = [source for source, _ in scan.sources if source in by_scan]
         sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
         searches = self._reads.searches
-        # Under brief locks, NOWAIT locks as it reads, so that code can catch its error.
+        # Under short locks, NOWAIT locks as it reads, so that code can catch its error.
         locks_later = searches is not None and not (searches.takes_locks and scan.wait == WaitPolicy.NOWAIT)
         context = context_of(execution.context, scan, locks_later)
         locate = PlanRead(context, plan.tables[scan.table], scan, execution.gathered.values, plan.parameters, sources)

@@ -383,7 +383,7 @@ class ShardReads:
         if self.searches is not None and (parents := [plan.parents for plan in plans if plan.parents is not None]):
             await self._read(parents)
         while pending:
-            if writer is not None and writer.session.is_weak:
+            if writer is not None and writer.session.is_nonserializable:
                 for number in [number for number, plan in pending.items() if _scans_for_children(plan)]:
                     results[number] = await self._scan_for_children(writer, pending.pop(number))
             if not may_scan and any(plan.is_direct for plan in pending.values()):

@@ -37,7 +37,7 @@ class SingleRound:
         self.fallback_errors: tuple[str, ...] = ()  # the classes of SQLSTATEs that only steps may report
         self.accesses: list[tuple[int, Fragment]] = []  # for the statistics, unless the statements have these fragments
         self.lock_timeout_ms = 0  # this and the next two are as in `Execute`
-        self.is_weak = False
+        self.is_nonserializable = False
         self.probes = False
 
     def attempt(
@@ -55,7 +55,7 @@ class SingleRound:
             wait_ms = min(wait_ms or BUSY_MS, BUSY_MS)
         attempt = Attempt(txn, priority, self.parts, deadline, sender, validate, callback, lock_timeout_ms=wait_ms)
         attempt.orders_errors = self.is_inline
-        attempt.is_weak = self.is_weak
+        attempt.is_nonserializable = self.is_nonserializable
         attempt.probes = self.probes
         return attempt
 

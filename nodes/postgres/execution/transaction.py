@@ -212,11 +212,11 @@ class RunTransaction:
                 by_table[at] = rows.pack(touched)
         return by_table
 
-    def locking_read(self, scan: Scan, keys: Tuples, is_brief: bool = False) -> ReadPlan:
+    def locking_read(self, scan: Scan, keys: Tuples, is_short: bool = False) -> ReadPlan:
         """Returns the read that locks the rows with these keys on the shards, in the way that the scan asks for."""
         table = self.plan.tables[scan.table].table
         context = msgspec.structs.replace(self.work.context, writes=scan.writes, wait=scan.wait, row_mode=scan.row_mode)
-        context = msgspec.structs.replace(context, is_brief=is_brief)
+        context = msgspec.structs.replace(context, is_short=is_short)
         return ReadPlan(context, table, by_keys(context, table, keys), "by key")
 
     def read_back_queries(self) -> list[Command]:

@@ -447,7 +447,7 @@ class Dependencies:
         for reference in self._discovery.exact_references(plan) if result.error else ():
             child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
             wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}
-            reads.append(parent.find(replace(context, is_brief=True), [key for key in wanted if None not in key]))
+            reads.append(parent.find(replace(context, is_short=True), [key for key in wanted if None not in key]))
         result.dependent_reads = [read for read in reads if read.parts]
         result.needed_tables = set()
 

@@ -448,8 +448,8 @@ class CodeRun:
             keys = [rows.key_of(table, row) for row in rows.unpack(table, [touched[at]] if at in touched else packed)]
             if chosen := [key for key in keys if candidates.pop(key, None) is not None]:
                 # An EXCEPTION block may release them. The last run tells that, unless it changes the schema.
-                is_brief = not self._recorder.changes_schema and any(map(_has_handler, self.texts()))
-                self._outcome.chosen.append(self._txn.locking_read(scan, chosen, is_brief))
+                is_short = not self._recorder.changes_schema and any(map(_has_handler, self.texts()))
+                self._outcome.chosen.append(self._txn.locking_read(scan, chosen, is_short))
             if candidates:
                 self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
 

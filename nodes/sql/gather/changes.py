@@ -322,7 +322,7 @@ def conflict_context(context: ReadContext, plan: GatherPlan) -> ReadContext:
         writes=True,
         max_rows=context.max_rows,
         row_mode=LockMode.NX,
-        is_brief=plan.resolves_conflicts,
+        is_short=plan.resolves_conflicts,
         is_optional=plan.only_adds_rows and not plan.runs_code,
         may_lock_unchanged=plan.resolves_conflicts and not plan.skips_conflicts,
     )

@@ -23,7 +23,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
     row_mode: LockMode = LockMode.NONE  # KS or NX, if a row needs less than S or X
     at_snapshot: bool = False  # a statement that locks other rows reads these without locks
-    is_brief: bool = False  # the statement relies on these rows only until it ends (`Lock.is_brief`)
+    is_short: bool = False  # the statement relies on these rows only until it ends (`Lock.is_short`)
     is_optional: bool = False  # it only needs to know that they exist (`Lock.is_optional`)
     may_lock_unchanged: bool = False  # ON CONFLICT DO UPDATE may lock these rows, and yet leave them as they are
 

@@ -107,11 +107,11 @@ def locks_of(context: ReadContext, table: TableDef, paths: list[list[bytes]]) ->
     if context.wait == WaitPolicy.SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
     if not paths[0] or len(paths) > MAX_LOCKED_KEYS:
-        return [Lock(table.id, b"", range_mode, context.is_brief)]
+        return [Lock(table.id, b"", range_mode, context.is_short)]
     mode = context.mode if len(paths[0]) == len(table.primary_key) else range_mode
     modes = {b"": intention} | {key: mode if key is path[-1] else intention for path in paths for key in path}
     return [
-        Lock(table.id, key, needed, context.is_brief and needed != intention, context.is_optional)
+        Lock(table.id, key, needed, context.is_short and needed != intention, context.is_optional)
         for key, needed in modes.items()
     ]
 
@@ -154,7 +154,7 @@ class _Search:
                 wanted,
                 context.defers_locks,
                 is_page,
-                is_brief=context.is_brief,
+                is_short=context.is_short,
             )
         else:
             max_bytes = row_filter.max_bytes(context.shards)

@@ -128,9 +128,9 @@ class LockMonitor:
                     count("written beside a prefix that is locked")
 
     def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn, is_evaluating: bool) -> None:
-        lasting, brief = planned_locks(active.fragments, {}, active.is_weak)
-        wanted = [*lasting.items(), *brief.items()]
-        if active.is_weak and not is_evaluating and not active.images:  # see needless_waits.py
+        lasting, short = planned_locks(active.fragments, {}, active.is_nonserializable)
+        wanted = [*lasting.items(), *short.items()]
+        if active.is_nonserializable and not is_evaluating and not active.images:  # see needless_waits.py
             is_free = partial(participant.locks.is_free, active.txn, active.priority)
             # It may do without a key's lock only if that is in another's hands, and never without one for a write.
             kept = [lock for lock in lasting.items() if lock[1] != Mode.KS]

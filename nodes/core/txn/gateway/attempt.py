@@ -220,7 +220,7 @@ class Attempt:
         else:
             self._finish = Finish.PREPARE
         self.orders_errors = False
-        self.is_weak = False  # see Execute
+        self.is_nonserializable = False  # see Execute
         self.probes = False  # likewise
         self.has_all_votes = False
         self._failures: dict[str, Refused] = {}  # by shard; each counts only once the earlier parts have voted
@@ -453,7 +453,7 @@ class Attempt:
             self.txn, self.priority, self._sender.node, self._finish, part.fragments, remaining_ms, *part.last
         )
         message.lock_timeout_ms = self._lock_timeout_ms
-        message.is_weak = self.is_weak
+        message.is_nonserializable = self.is_nonserializable
         message.probes = self.probes
         part.sent_to = self._sender.to_leader(shard, message)
         part.sent_at = self._sender.now

@@ -108,7 +108,7 @@ class TxnSession:
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.is_interactive = False  # see Execute
         self.probes = False  # applies to the next steps; see Execute
-        self.is_weak = False  # likewise
+        self.is_nonserializable = False  # likewise
         self.statement = 0  # the number of the current statement
         self._strict_statement = 0  # the last one that has read under SERIALIZABLE
         self._undone_statement = 0  # see Execute
@@ -156,15 +156,15 @@ class TxnSession:
         """Notes that the statement starts anew, with all its steps undone. The locks that these have taken on keys
         last only until its end, unless it takes them again.
         """
-        for shard in self.statement_shards if self.is_weak else ():
+        for shard in self.statement_shards if self.is_nonserializable else ():
             self.shards[shard].new_run_step = self.shards[shard].step + 1
 
-    def shards_with_brief_locks(self) -> list[str]:
+    def shards_with_short_locks(self) -> list[str]:
         shards = []
         for shard in self.statement_shards:
             progress = self.shards[shard]
             response = progress.response
-            if progress.new_run_step > progress.step or (response is not None and response.has_brief_locks):
+            if progress.new_run_step > progress.step or (response is not None and response.has_short_locks):
                 shards.append(shard)
         return shards
 
@@ -194,7 +194,11 @@ class TxnSession:
         self._is_giving_way = False
         for shard, fragments in parts.items():
             # LOCK TABLE counts as SERIALIZABLE at every level, but reads nothing.
-            if not self.is_weak and self._strict_statement < self.statement and any(part.sql for part in fragments):
+            if (
+                not self.is_nonserializable
+                and self._strict_statement < self.statement
+                and any(part.sql for part in fragments)
+            ):
                 self._strict_statement = self.statement
             self.statement_shards[shard] = None
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
@@ -387,7 +391,7 @@ class TxnSession:
             self.is_interactive,
             self._prepares,
             self.probes,
-            self.is_weak,
+            self.is_nonserializable,
             progress.step == progress.new_run_step,
             self._undone_statement,
             newest[-1] if len(self.savepoints) > LISTED_SAVEPOINTS else 0,

@@ -78,7 +78,7 @@ class ActiveTxn:
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
         "waits_since", "writes", "is_interactive", "is_woundable", "statement", "awaited", "prepares", "probes",
-        "last_commits", "is_weak",
+        "last_commits", "is_nonserializable",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
@@ -112,7 +112,7 @@ class ActiveTxn:
         self.finish = message.finish
         self.prepares = message.prepares
         self.probes = message.probes
-        self.is_weak = message.is_weak
+        self.is_nonserializable = message.is_nonserializable
         self.fragments = message.fragments
         # This is true for SELECT … FOR UPDATE and FOR SHARE (row_locks.py).
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)

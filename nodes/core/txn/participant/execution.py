@@ -175,11 +175,11 @@ class Participant:
             self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
         else:
             held = self.locks.lasting_of(active.txn)
-            planned, brief = lock_planning.planned_locks(active.fragments, held, active.is_weak)
+            planned, short = lock_planning.planned_locks(active.fragments, held, active.is_nonserializable)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), Mode.IS)  # even SKIP LOCKED waits for an uncommitted schema change
             required = lock_planning.locks_to_acquire(held, planned)
-            self.acquire(active, required, lock_planning.locks_to_acquire(held, brief) if brief else ())
+            self.acquire(active, required, lock_planning.locks_to_acquire(held, short) if short else ())
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -208,23 +208,23 @@ class Participant:
 
     # -- locks
 
-    def acquire(self, active: ActiveTxn, required: LockList, brief: Sequence[tuple[Resource, Mode]] = ()) -> None:
+    def acquire(self, active: ActiveTxn, required: LockList, short: Sequence[tuple[Resource, Mode]] = ()) -> None:
         """Requests locks. The transaction is then queued for `run`, waits, or fails if it must not wait."""
-        if self.locks.request(active.txn, active.priority, required, brief):
+        if self.locks.request(active.txn, active.priority, required, short):
             self._granted.append(active.txn)
-        elif active.is_weak and self.locks.may_pass_queue(active.txn, active.priority, [*required, *brief]):
+        elif active.is_nonserializable and self.locks.may_pass_queue(active.txn, active.priority, [*required, *short]):
             self._skip_queue(active)
-        elif not (active.is_weak and self._answer_without_waiting(active, required, brief)):
+        elif not (active.is_nonserializable and self._answer_without_waiting(active, required, short)):
             if self._must_not_wait(active):
                 self._fail_wait(active, WOULD_WAIT)
             else:
                 self.wait(active)
         # A transaction that gave way in a deadlock is back, so its request replaces its reservation.
-        if (required or brief) and self.locks.reservations:
+        if (required or short) and self.locks.reservations:
             self._granted.extend(self.locks.unreserve(active.priority))
 
     def _answer_without_waiting(
-        self, active: ActiveTxn, required: LockList, brief: Sequence[tuple[Resource, Mode]]
+        self, active: ActiveTxn, required: LockList, short: Sequence[tuple[Resource, Mode]]
     ) -> bool:
         """Answers a queued step whose result does not depend on those in its way, and returns whether it has."""
         contested = needless_waits.needless_locks(self.state, self.locks, self.active, active)
@@ -232,8 +232,8 @@ class Participant:
             return False
         self._granted.extend(self.locks.withdraw(active.txn))
         free = [lock for lock in required if lock[0] not in contested]
-        free_brief = [lock for lock in brief if lock[0] not in contested]
-        is_granted = self.locks.request(active.txn, active.priority, free, free_brief)
+        free_short = [lock for lock in short if lock[0] not in contested]
+        is_granted = self.locks.request(active.txn, active.priority, free, free_short)
         assert is_granted, "the other locks were free a moment ago"
         if evaluation.error is None:
             active.rows = evaluation.rows
@@ -374,9 +374,9 @@ class Participant:
         txn = active.txn
         self.row_locker.note_writes(txn)
         if message.is_new_run:
-            self.locks.make_brief(txn)
-        if message.restart == RestartStep.RELEASE_BRIEF:
-            self._granted.extend(self.locks.release_brief(txn))
+            self.locks.make_short(txn)
+        if message.restart == RestartStep.RELEASE_SHORT:
+            self._granted.extend(self.locks.release_short(txn))
         elif message.restart == RestartStep.RELEASE:
             self._granted.extend(self.locks.roll_back(txn, active.statement, lambda resource: False))
         elif message.restart == RestartStep.ROLL_BACK:
@@ -654,7 +654,7 @@ class Participant:
             active = self.active[txn] if self.locks.is_waiting(txn) else None
             if (
                 active is not None
-                and active.is_weak
+                and active.is_nonserializable
                 and needless_waits.is_needless(self.state, self.locks, self.active, active)
             ):
                 active.stop_waiting(self.host.now)

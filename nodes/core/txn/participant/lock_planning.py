@@ -23,14 +23,14 @@ from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change
 
 
 def planned_locks(
-    fragments: Sequence[Fragment], held: Mapping[Resource, Mode], is_weak: bool = False
+    fragments: Sequence[Fragment], held: Mapping[Resource, Mode], is_nonserializable: bool = False
 ) -> tuple[dict[Resource, Mode], dict[Resource, Mode]]:
-    """Returns the lasting and the brief locks to take before the evaluation. Only a step that `is_weak` has brief ones.
+    """Returns the lasting and the short locks to take before the evaluation. SERIALIZABLE has no short ones.
 
     Leaves out those in a table on which X is `held`.
     """
     lasting: dict[Resource, Mode] = {}
-    brief: dict[Resource, Mode] = {}
+    short: dict[Resource, Mode] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
@@ -42,9 +42,9 @@ def planned_locks(
                 continue
             resource = (lock.table, lock.key)
             mode = MODES[lock.mode]
-            required = brief if lock.is_brief and is_weak else lasting
+            required = short if lock.is_short and is_nonserializable else lasting
             required[resource] = mode if resource not in required else JOIN[required[resource]][mode]
-    return lasting, brief
+    return lasting, short
 
 
 def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:

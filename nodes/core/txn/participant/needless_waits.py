@@ -122,7 +122,7 @@ def _may_read_unlocked(lock: Lock, read: Fragment) -> bool:
 
     A statement that may go on to write that row needs a snapshot, against which the write is then checked.
     """
-    return lock.is_brief and (lock.is_optional or read.unchanged_since > 0)
+    return lock.is_short and (lock.is_optional or read.unchanged_since > 0)
 
 
 def _is_open(state: ShardState, holder: ActiveTxn, lock: Lock, may_have_written: bool) -> bool:

@@ -138,8 +138,8 @@ class RowLocker:
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait == WaitPolicy.NOWAIT:
                 required = _planned(fragment)
-                lasting, brief = planned_locks([fragment], {}, active.is_weak)
-                if not self._try_lock(active, list(lasting.items()), list(brief.items())):
+                lasting, short = planned_locks([fragment], {}, active.is_nonserializable)
+                if not self._try_lock(active, list(lasting.items()), list(short.items())):
                     return self._not_available(active, fragment, required)
         return None
 
@@ -214,9 +214,13 @@ class RowLocker:
             if row_locks.wait == WaitPolicy.WAIT:
                 blocking += required
             elif not row_locks.defers_locks:
-                brief = [lock for lock in required if lock[0][1]] if row_locks.is_brief and active.is_weak else []
-                lasting = [lock for lock in required if not lock[0][1]] if brief else required
-                if not self._try_lock(active, lasting, brief):
+                short = (
+                    [lock for lock in required if lock[0][1]]
+                    if row_locks.is_short and active.is_nonserializable
+                    else []
+                )
+                lasting = [lock for lock in required if not lock[0][1]] if short else required
+                if not self._try_lock(active, lasting, short):
                     return Evaluation([], [], self._not_available(active, fragment, required)), []
             evaluation.rows[index] = ShardRows([row[: -row_locks.keys] for row in returned], len(returned))
         return evaluation, blocking
@@ -262,11 +266,11 @@ class RowLocker:
         """Tries to take the planned locks of a SKIP LOCKED fragment, and returns whether they were free."""
         return self._try_lock(active, _planned(fragment))
 
-    def _try_lock(self, active: ActiveTxn, required: LockList, brief: Sequence[tuple[Resource, Mode]] = ()) -> bool:
+    def _try_lock(self, active: ActiveTxn, required: LockList, short: Sequence[tuple[Resource, Mode]] = ()) -> bool:
         """Takes all these locks if they are free, and otherwise none."""
-        if not self._is_free(active, [*required, *brief]):
+        if not self._is_free(active, [*required, *short]):
             return False
-        if not self._locks.request(active.txn, active.priority, required, brief):
+        if not self._locks.request(active.txn, active.priority, required, short):
             active.is_woundable = False  # or those that it passes would abort it
             self._locks.skip_queue(active.txn)
         return True
@@ -274,7 +278,7 @@ class RowLocker:
     def _is_free(self, active: ActiveTxn, required: LockList) -> bool:
         if self._locks.is_free(active.txn, active.priority, required):
             return True
-        return active.is_weak and self._locks.may_pass_queue(active.txn, active.priority, required)
+        return active.is_nonserializable and self._locks.may_pass_queue(active.txn, active.priority, required)
 
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""

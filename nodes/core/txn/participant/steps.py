@@ -257,7 +257,7 @@ class StepRunner:
     def _end_step(self, active: ActiveTxn, response: StepResponse) -> None:
         active.transition(ActiveState.IDLE)
         self._end_batcher.propose_if_idle()
-        response.has_brief_locks = self._participant.locks.has_brief(active.txn)
+        response.has_short_locks = self._participant.locks.has_short(active.txn)
         active.last_response = response
         active.seen_ts = self._state.largest_ts
         active.pinged_at = self._host.now

@@ -39,14 +39,14 @@ def play(table: LockTable, rng: random.Random, spills: bool) -> list[Any]:
         elif not table.is_waiting(txn):
             if txn not in table._undo_logs or rng.random() < 0.5:
                 if txn in table._undo_logs:
-                    answers.append(table.release_brief(txn))
+                    answers.append(table.release_short(txn))
                 table.checkpoint(txn, statement)
             if spills:
                 table.spill(txn, SqliteLockFile)
             if rng.random() < 0.15:
                 answers.append(table.roll_back(txn, table._undo_logs[txn][-1][0] - rng.randint(0, 20), lambda _: False))
             elif rng.random() < 0.15:
-                table.make_brief(txn)
+                table.make_short(txn)
             else:
                 wanted = rows(rng.choice(ROW_MODES), *rng.sample(range(30), 3))
                 lasting = rng.randint(1, 4)
