@@ -344,8 +344,8 @@ class Evaluator(Protocol):
         For an index only the ends count, because its stored entries cannot be searched by their beginning.
         """
 
-    def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
-        """Returns whether the rows with this key prefix were changed by a commit after `ts`.
+    def may_have_changed(self, table: int, prefixes: Sequence[Sequence[Any]], ts: int) -> bool:
+        """Returns whether any rows with these key prefixes were changed by a commit after `ts`.
 
         Also returns True if they have too many versions to compare.
         """

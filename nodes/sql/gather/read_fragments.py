@@ -12,7 +12,7 @@ from collections.abc import Hashable, Sequence
 from functools import lru_cache
 
 from nodes.lru import LruCache
-from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapshot_of
+from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, column_list, placeholders, snapshot_of, version_conditions
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.estimates import key_expressions
@@ -135,6 +135,11 @@ class _Search:
         self._keyed = list(names[: len(keys[0])])
         key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
         self._conjuncts, self._params = residual_sql(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
+        self._key_bounds: list[str] = []  # these repeat the conjuncts that end a walk along the keys
+        for compared, operator, value in row_filter.ranges if row_filter.after is not None else ():
+            if compared in names and operator in ("<", "<="):
+                self._params.append(value)
+                self._key_bounds.append(f"{compared} {operator} ?{len(self._params)}")
         order = ", ".join(
             [sort_key_sql(table, sort_key) for sort_key in row_filter.order] if row_filter.after is None else names
         )
@@ -166,7 +171,7 @@ class _Search:
         is_bounded = bool(self._keyed) or has_key_range(table, row_filter)
         self._is_index_range = self._row_locks is None and not self._keyed and reads_index_range(table, row_filter)
         self._is_scan = not is_bounded and (self._is_page or not self._stops_early)
-        conditions = tuple(self._conjuncts), len(self._params), len(self._keyed)
+        conditions = tuple(self._conjuncts + self._key_bounds), len(self._params), len(self._keyed)
         self._form = table, self._head, conditions, self._tail, self._max_rows
 
     def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock], share: tuple[int, int]) -> Fragment:
@@ -174,12 +179,15 @@ class _Search:
 
         `share` has the numbers of rows that it skips and returns, where (0, 0) stands for all.
         """
+        depth = len(self._keyed)
+        if len(keys) == 1 and depth < len(after) and tuple(after[:depth]) == tuple(keys[0]):
+            after = after[depth:]  # beside an equality, SQLite searches only by a bound on the following columns
         value_count = len(self._params) + len(keys) * len(self._keyed) + len(after) + len(self._limits)
         keys = padded(self._context, keys)
         params = self._params + [value for key in keys for value in key] + after + self._limits
-        form = (self._form, len(keys), bool(after), share)
+        form = (self._form, len(keys), len(after), share)
         if (text := _texts.get(form)) is None:
-            text = self._text(len(keys), bool(after), share)
+            text = self._text(len(keys), len(after), share)
             _texts.put(form, text, 2 * (len(text[0]) + len(text[1])))
         sql, snapshot_sql, condition = text
         is_narrow = bool(self._keyed) and value_count <= MAX_KEYS_ON_LOOP
@@ -198,17 +206,22 @@ class _Search:
             is_scan=self._is_scan,
         )
 
-    def _text(self, key_count: int, is_resumed: bool, share: tuple[int, int]) -> tuple[str, str, tuple[int, int]]:
-        """Returns a fragment's `sql`, `snapshot_sql` and `condition`."""
-        conjuncts = list(self._conjuncts)
+    def _text(self, key_count: int, after_count: int, share: tuple[int, int]) -> tuple[str, str, tuple[int, int]]:
+        """Returns a fragment's `sql`, `snapshot_sql` and `condition`. It resumes after a key, of which it has the last
+        `after_count` values.
+        """
+        of_keys: list[str] = []
+        resumed: list[str] = []
         count = len(self._params)
         tail = self._tail
         if self._keyed:
-            conjuncts.append(one_of(self._keyed, key_count, count))
+            of_keys.append(one_of(self._keyed, key_count, count))
             count += key_count * len(self._keyed)
-        if is_resumed:
-            conjuncts.append(f"({', '.join(self._names)}) > {placeholders(len(self._names), 1, count)}")
-            count += len(self._names)
+        if after_count:
+            resumed.append(f"({', '.join(self._names[-after_count:])}) > {placeholders(after_count, 1, count)}")
+            count += after_count
+        # Of two lower bounds, SQLite searches by the first. With the statement's own, each page would start over.
+        conjuncts = resumed + self._conjuncts + of_keys
         if self._limits:
             tail += f" LIMIT ?{count + 1} OFFSET ?{count + 2}"
             count += len(self._limits)
@@ -218,8 +231,29 @@ class _Search:
             tail += f" OFFSET {skipped}))" if skipped else "))"
         where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
         start = self._head + self._table.physical
-        snapshot_sql = f"{self._head}{snapshot_of(self._table, count + 1)}{where}{tail}"
+        if resumed and not self._limits:
+            source = _snapshot_in_order(self._table, resumed + self._key_bounds + of_keys, count + 1)
+            # These rows come in order. With another ORDER BY, SQLite would sometimes read and sort them all.
+            snapshot_sql = f"{self._head}{source}{where}{tail.removeprefix(self._tail)}"
+        else:
+            snapshot_sql = f"{self._head}{snapshot_of(self._table, count + 1)}{where}{tail}"
         return start + where + tail, snapshot_sql, (len(start), len(start) + len(where))
+
+
+def _snapshot_in_order(table: TableDef, bounds: list[str], ts_parameter: int) -> str:
+    """Works like `snapshot_of` for the keys within the `bounds`, but merges the versions before it filters them.
+
+    Otherwise SQLite looks for the next wanted row both in the table and in its history. One of the two often has none,
+    and then each page would read all the rest of it.
+    """
+    columns = column_list(table)
+    keys = ", ".join(key_expressions(table, None))
+    within = " AND ".join(bounds)
+    current = f"SELECT _ts, NULL AS _end, {columns} FROM {table.physical} WHERE {within}"
+    history = f"SELECT _ts, _end, {columns} FROM {table.physical}__history WHERE {within}"
+    has_begun, was_current = version_conditions(f"?{ts_parameter}")
+    versions = f"{current} UNION ALL {history} ORDER BY {keys} LIMIT -1"  # the LIMIT keeps other conditions outside
+    return f"(SELECT {columns} FROM ({versions}) WHERE {has_begun} AND (_end IS NULL OR {was_current}))"
 
 
 def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
@@ -254,7 +288,8 @@ def residual_sql(
             conjuncts.append(one_of(compared, len(tuples), len(params)))
             params += [value for values in tuples for value in values]
     if row_filter.last:
-        conjuncts.append(_keyset_condition(table, row_filter.order, row_filter.last, len(params)))
+        # It comes first, so that SQLite searches by it, and not by a lower bound of the statement.
+        conjuncts.insert(0, _keyset_condition(table, row_filter.order, row_filter.last, len(params)))
         params += row_filter.last
     return conjuncts, params
 

@@ -175,12 +175,12 @@ class SqliteEngine(SqliteStore):
             maxima += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
         return max([int(ts or 0) for (ts,) in maxima])
 
-    def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
+    def may_have_changed(self, table: int, prefixes: Sequence[Sequence[Any]], ts: int) -> bool:
         if not self._tables.is_materialized(table):
             return False
         try:
             return visibility.may_differ(
-                self._main, self._tables.layouts[table].table, self._spills_in(table), prefix, ts
+                self._main, self._tables.layouts[table].table, self._spills_in(table), prefixes, ts
             )
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error

@@ -168,16 +168,32 @@ def versions_sql(table: TableDef, depth: int, limit: int, with_keys: bool = Fals
     key = f", {', '.join(keys)}" if with_keys else ""
     order = " ORDER BY _ts DESC" if depth == len(keys) else ""
     ended = f"SELECT _ts, _end{key} FROM {table.physical}__history WHERE {condition}{order} LIMIT {limit}"
-    current = f"SELECT _ts, NULL{key} FROM {table.physical} WHERE {condition}"
+    current = f"SELECT _ts, NULL AS _end{key} FROM {table.physical} WHERE {condition}"
     return f"{current} UNION ALL SELECT * FROM ({ended}) LIMIT {limit}"
 
 
 def may_differ(
+    connection: SqliteConnection, table: TableDef, spills: TableSpills, prefixes: Sequence[Sequence[Any]], ts: int
+) -> bool:
+    """Returns whether the committed rows under any of the key prefixes differ from those at `ts`, or have too many
+    versions to tell.
+
+    One query first passes over the keys whose newest version is older than any change that the snapshot might miss.
+    """
+    width = len(table.primary_key)
+    newest = versions_sql(table, width, 1, with_keys=True)
+    floor = spills.floor(ts)
+    touched = connection.cursor.executemany(
+        f"SELECT * FROM ({newest}) WHERE coalesce(_end, _ts) > ?{width + 1}",
+        [(*key, floor) for key in prefixes if len(key) == width],
+    )
+    suspects = [version[2:] for version in touched] + [prefix for prefix in prefixes if len(prefix) < width]
+    return any(_may_differ_under(connection, table, spills, prefix, ts) for prefix in suspects)
+
+
+def _may_differ_under(
     connection: SqliteConnection, table: TableDef, spills: TableSpills, prefix: Sequence[Any], ts: int
 ) -> bool:
-    """Returns whether the committed rows under a key prefix differ from those at `ts`, or have too many versions to
-    tell.
-    """
     is_row = len(prefix) == len(table.primary_key)
     count = 0
     with closing(connection.db.execute(versions_sql(table, len(prefix), MAX_COMPARED_VERSIONS), prefix)) as versions:

@@ -74,7 +74,7 @@ def test_commits_between_the_spills_of_others_are_read_in_their_own_place() -> N
         balances = [[row[1] for row in rows_at(engine, ts)] for ts in (20, 21, 29, 30)]
         assert balances == [[100, 100, 100], [100, 6, 100], [100, 6, 100], [5, 7, 100]]
         assert (reinserts_in(engine, 19, 29), reinserts_in(engine, 29, 30)) == ({2: True}, {1: False, 2: False})
-        changed = [[engine.may_have_changed(2, [id], ts) for id in (1, 2, 3)] for ts in (29, 30)]
+        changed = [[engine.may_have_changed(2, [[id]], ts) for id in (1, 2, 3)] for ts in (29, 30)]
         assert changed == [[True, True, False], [False, False, False]]
     assert engine.discarded() == {}
 

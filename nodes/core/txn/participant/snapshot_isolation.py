@@ -48,9 +48,9 @@ def with_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> F
 
 
 def _at(ts: int, active: ActiveTxn, fragment: Fragment) -> Fragment:
-    # The position of the WHERE clause moves by the text that the snapshot's SQL adds.
-    shift = len(fragment.snapshot_sql) - len(fragment.sql)
-    condition = fragment.condition[0] + shift, fragment.condition[1] + shift
+    where = fragment.sql[fragment.condition[0] : fragment.condition[1]]
+    start = fragment.snapshot_sql.rindex(where)
+    condition = start, start + len(where)
     return replace(fragment, sql=fragment.snapshot_sql, condition=condition, read_ts=ts, reader=active.txn)
 
 
@@ -127,4 +127,4 @@ def _has_changed(
     ):
         return False
     key_types = [table.columns[position].type for position in table.primary_key]
-    return any(engine.may_have_changed(table_id, keys.decode(key_types, prefix), ts) for prefix in prefixes)
+    return engine.may_have_changed(table_id, [keys.decode(key_types, prefix) for prefix in prefixes], ts)
