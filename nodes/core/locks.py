@@ -271,7 +271,8 @@ class LockTable:
         """Moves the locks of `txn` on rows and prefixes to its file, if they are too many."""
         held = self._held.get(txn, {})
         counts = self._counts.get(txn, {})
-        if len(held) - len(counts) - counts.get(CATALOG_TABLE, 0) <= MAX_LOCKS:
+        limit = MAX_LOCKS // 4 if txn in self._spilled else MAX_LOCKS  # small batches keep its further steps short
+        if len(held) - len(counts) - counts.get(CATALOG_TABLE, 0) <= limit:
             return
         after_short = self._after_short.get(txn, {})
         lasting: Modes = {}

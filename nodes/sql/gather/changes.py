@@ -34,8 +34,9 @@ from nodes.sql.time_budget import length_of
 # These limit one fragment.
 FRAGMENT_ROWS = 250
 FRAGMENT_BYTES = 128 << 10
-# These limit a step on one shard, whose event loop locks and tries each row.
-STEP_ROWS = 1_000
+# These limit a step on one shard, whose event loop locks and tries each row. A short transaction may wait for such
+# steps of all the node's shards at each of its messages.
+STEP_ROWS = 500
 STEP_BYTES = 1 << 20
 
 
