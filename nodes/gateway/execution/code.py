@@ -418,6 +418,9 @@ class CodeRunner:
         """
         marked_before = set(self._marks.by_table)
         self._marks.note(self._plan)
+        for table in run.upserted:  # a conflict with a row that a scan has found causes no dependent read
+            if self._rows.in_memory[table] or self._rows.files[table]:
+                self._marks.note_short(conflict_scan(table))
         self._may_catch_lock_errors = run.may_catch_lock_errors
         if (searches := self._reads.snapshot_searches) is not None:
             searches.has_several_queries |= run.has_nested_scans

@@ -137,6 +137,9 @@ class Dependencies:
         outcome.readings_before_scans = planner.readings_before
         outcome.readings_before_writes = self._recorder.readings_before_writes
         outcome.readings_before_tables = min(readings_before, default=None)
+        if planner.has_upserts:
+            both = {CmdType.CMD_INSERT, CmdType.CMD_UPDATE}
+            outcome.upserted = [at for at, operations in planner.operations.items() if both <= operations]
         outcome.has_nested_scans = any(has_scan(shape) for shape in shapes if shape != self._recorder.own_shape)
         outcome.has_caught_error = self._has_called((HANDLER_CALL,))
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()

@@ -128,6 +128,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     refreshes: bool = False  # a trigger has refreshed or truncated a table (refreshing.py)
     lock_timeout_ms: int = 0  # that the code has asked for
     may_catch_lock_errors: bool = False
+    upserted: list[int] = []  # the positions of the tables whose rows ON CONFLICT DO UPDATE may have locked
     has_nested_scans: bool = False  # a statement other than the client's has read a table
     has_caught_error: bool = False  # an exception handler has run
     # These count the readings of the clock before each scan of `plan`, the first written row, and the first table.
