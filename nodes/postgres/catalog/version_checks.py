@@ -8,6 +8,7 @@ is no part of the catalog.
 
 from __future__ import annotations
 
+from nodes.postgres.catalog.scripts import with_paused_code
 from nodes.postgres.client.connection import PostgresConnection
 
 NAME = '"~txstore"'  # PostgreSQL runs CHECKs in the order of their names, so this comes after the usual ones
@@ -34,7 +35,7 @@ class VersionChecks:
         script = [add_sql(name, condition) for name, condition in conditions.items() if name not in self._conditions]
         if script:
             self._may_have_any = True
-            self._connection.commit("; ".join(script))
+            self._connection.commit("; ".join(with_paused_code(["; ".join(script)])))
             self._conditions |= conditions
 
     def drop_all(self) -> None:

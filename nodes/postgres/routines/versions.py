@@ -13,7 +13,6 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.scripts import with_suspended_domains
 from nodes.postgres.catalog.version_checks import add_sql
 from nodes.postgres.client.connection import Result
-from nodes.sql import routines
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.plans.gathered import GatherPlan
 
@@ -55,10 +54,10 @@ def _check_of(database: EmbeddedDatabase, plan: GatherPlan, at: int) -> _Check:
     stored = plan.tables[at]
     report = f"txstore_version({stored.table.id}, ROW({', '.join(_reported_items(plan, at))}))"
     condition = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
-    # The condition computes the keys of all indexes. No other task may get one that is unfinished, or may call code.
-    calls_code = routines.has_index_with_code(database.entries, stored.table)
+    # The condition computes the keys of all indexes, so it runs only the code that these run for the same row. But no
+    # other task may get an index that is unfinished.
     has_checked_constant = any(detail_of(index).checked_types for index in stored.indexes)
-    has_special_index = calls_code or has_checked_constant or any(index.job_id for index in stored.indexes)
+    has_special_index = has_checked_constant or any(index.job_id for index in stored.indexes)
     may_stay = not (has_special_index or stored.table.is_materialized_view)
     return _Check(condition, may_stay, has_checked_constant)
 

@@ -68,6 +68,7 @@ SETTINGS = {
     "max_logical_replication_workers": 0, "max_worker_processes": 0, "max_parallel_workers_per_gather": 0,
     "track_activities": "off", "track_counts": "off", "update_process_title": "off", "shared_buffers": "16MB",
     "dynamic_shared_memory_type": "mmap", "work_mem": tuning.WORK_MEM,
+    "max_pred_locks_per_transaction": 10,  # each look at the locks reads the whole table of these, which stays empty
     "max_locks_per_transaction": 64, "client_connection_check_interval": "50ms", "default_statistics_target": 10,
     "TimeZone": "UTC", "DateStyle": "ISO", "search_path": "public", "debug_pretty_print": "off",
 }  # fmt: skip

@@ -45,7 +45,7 @@ END $$;
 -- unknown kinds, whether or not they are suspended too. An index keeps its planned expressions, and must forget them.
 CREATE PROCEDURE pg_catalog.txstore_pause_code(pauses bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off
-    SET enable_indexscan = on AS $$ DECLARE has_changed bool; BEGIN
+    SET enable_indexscan = on SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$ DECLARE has_changed bool; BEGIN
     UPDATE pg_constraint SET contype = CASE WHEN pauses THEN '~' WHEN conenforced THEN 'c' ELSE '-' END
         WHERE contypid >= 16384 AND CASE WHEN pauses THEN contype IN ('c', '-') ELSE contype = '~' END;
     has_changed := FOUND;
@@ -54,7 +54,8 @@ CREATE PROCEDURE pg_catalog.txstore_pause_code(pauses bool) SECURITY DEFINER LAN
             AND prolang IN (SELECT oid FROM pg_language WHERE lanname IN ('sql', 'plpgsql'))
             AND oid NOT IN (SELECT id FROM txstore_members);
     IF has_changed OR FOUND THEN
-        UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE concat(indexprs, indpred) <> '');
+        UPDATE pg_class SET relchecks = relchecks
+            WHERE oid = ANY(ARRAY(SELECT indexrelid FROM pg_index WHERE indexrelid >= 16384 AND num_nonnulls(indexprs, indpred) > 0));
     END IF;
 END $$;
 
