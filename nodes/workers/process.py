@@ -19,6 +19,7 @@ from typing import Any
 import apsw
 import msgspec
 
+from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import process
 from nodes.resources import GcTrigger
 from nodes.sql.values.functions import close_scratch_connection
@@ -70,14 +71,12 @@ def serve(channel: socket.socket) -> None:
     send(WorkerReady(os.getpid()))
     garbage = GcTrigger()  # planning leaves reference cycles that are large, but too few to reach GC_THRESHOLD
     while (body := _read_frame(channel)) is not None:
-        earlier_rows = process.kept_rows
         send(runner.run(body))
         process.tidy_up()
         runner.close_deleted_stores()
         runner.close_bloated_connections(len(body))
         garbage.poll()
-        rows = process.kept_rows
-        if rows is not None and (rows is earlier_rows or not select.select([channel], [], [], KEEP_ROWS_S)[0]):
+        if process.kept_rows is not None and not select.select([channel], [], [], KEEP_ROWS_S)[0]:
             process.release_rows()
 
 
@@ -135,6 +134,8 @@ class TaskRunner:
 
     def _execute(self, task: WorkerTask) -> Any:
         self._plans.complete(task)
+        if process.kept_rows is not None and not isinstance(task.work, EvaluateCode):
+            process.release_rows()  # a stream of other tasks would keep their transaction open
         evaluator: Any = self._view(task.path) if task.path else None
         return task.work.run(evaluator)
 
