@@ -440,13 +440,23 @@ def select_all_sql(table: TableDef, index_defs: Sequence[TableDef], clauses: str
     return then_own_role(f"{_select_from(table, tuple(index_defs))} {clauses}", index_defs)
 
 
+def select_loaded_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
+    """Works like `select_all_sql` for stored rows. Their keys in an index that calls a routine are NULL, because these
+    are never computed again.
+    """
+    computed = [index for index in index_defs if not index.calls_routine]
+    return then_own_role(_select_from(table, tuple(index_defs), calls_routines=False), computed)
+
+
 @lru_cache(maxsize=MAX_CACHED_TABLES)
-def _select_from(table: TableDef, index_defs: tuple[TableDef, ...]) -> str:
+def _select_from(table: TableDef, index_defs: tuple[TableDef, ...], calls_routines: bool = True) -> str:
     items = selected_items(table, ())
     for index in index_defs:
         keys = [_with_unchecked_constants(item, indexes.detail_of(index).checked_types) for item in _key_items(index)]
-        items += map(_as_writer, keys) if index.calls_routine else keys
-    if any(map(_may_run_code, index_defs)):
+        if index.calls_routine:
+            keys = [_as_writer(key) if calls_routines else "NULL" for key in keys]
+        items += keys
+    if any(_may_run_code(index) for index in index_defs if calls_routines or not index.calls_routine):
         items = _computed_as_owner(table, items)
     return f"SELECT {', '.join(items)} FROM {table.sql_name}"
 

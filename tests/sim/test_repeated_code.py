@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,12 +12,19 @@ from unittest.mock import patch
 import pytest
 
 from nodes.postgres import loader
+from nodes.postgres.catalog.vacuum import Vacuum
 from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.client.prepared import Command, script_of
+from nodes.postgres.client.temp_files import DeleteTempFiles
 from nodes.postgres.routines.code import EvaluateCode
+from nodes.postgres.routines.recorder import START_SQL
 from nodes.postgres.worker import process, with_database
+from nodes.workers.process import TaskRunner
+from nodes.workers.tasks import WorkerTask, tasks
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
 from tests.sim.workloads.keyed_triggers import KeyedTriggerWorkload
+from txstore.errors import NotSupported
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, Statement
 
@@ -75,18 +83,105 @@ def learn_edit(client: Client) -> None:
         client.rounds(EDIT, id, "edited")
 
 
-def test_a_repeated_write_takes_one_run_which_alters_no_table_and_discards_no_plans(app: Client) -> None:
-    learn_edit(app)
+def requests_of(client: Client, sql: str, *params: Any) -> list[list[Command]]:
+    """Returns the commands of each request that PostgreSQL gets for a statement, without the last rollback."""
+    requests = list[list[Command]]()
+    start = PostgresConnection._start
     send = PostgresConnection._send_command
+
+    def starting(connection: PostgresConnection, function: Any, *arguments: Any) -> None:
+        connection.settle()
+        requests.append([Command(text.decode(), scope=None) for text in arguments if isinstance(text, bytes)])
+        start(connection, function, *arguments)
+
+    def sending(connection: PostgresConnection, command: Command) -> None:
+        requests[-1].append(command)
+        send(connection, command)
+
     with (
-        patch.object(PostgresConnection, "run", autospec=True, side_effect=PostgresConnection.run) as run,
-        patch.object(PostgresConnection, "_send_command", autospec=True, side_effect=send) as sent,
+        patch.object(PostgresConnection, "_start", starting),
+        patch.object(PostgresConnection, "_send_command", sending),
+        patch.object(Vacuum, "after_rollback"),
     ):
-        assert runs_of(app, EDIT, 4, "edited") == 1
-    assert [call.args[1] for call in run.call_args_list] == []
-    commands = [call.args[1] for call in sent.call_args_list]
-    assert {command.sql.split()[0] for command in commands} & {"INSERT", "ALTER", "DISCARD"} == {"INSERT"}
-    assert app.rows("SELECT id, edits FROM docs WHERE id IN (104, 109) ORDER BY id") == [[104, 1], [109, 0]]
+        client.rounds(sql, *params)
+    return [commands for commands in requests if commands and commands != [Command("ROLLBACK")]]
+
+
+@pytest.mark.parametrize(("sql", "more", "round_trips"), [(OWNER_OF, (), 1), (EDIT, ("edited",), 2)])
+def test_a_repeated_statement_is_prepared_and_forgets_no_plans(
+    app: Client, sql: str, more: tuple[str, ...], round_trips: int
+) -> None:
+    ids = [id + (0 if more else 100) for id in (1, 2, 3, 1, 4)]
+    *_, requests = [requests_of(app, f"{sql} AND true" if more else f"{sql} AS known", id, *more) for id in ids]
+    commands = [command for request in requests for command in request]
+    assert len(requests) == round_trips
+    assert [command.sql for command in commands if command.scope is None] == [START_SQL]
+    assert not re.search("ALTER|DISCARD PLANS|forget", script_of(commands))
+    assert app.rows("SELECT id, edits FROM docs WHERE id IN (104, 109) ORDER BY id") == [[104, len(more)], [109, 0]]
+
+
+def test_a_write_to_an_index_with_a_function_alters_no_table(app: Client) -> None:
+    admin = Client(app.cluster, 1)
+    admin.rounds("CREATE FUNCTION half(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN n / 2; END'")
+    admin.rounds("CREATE TABLE seats (id int PRIMARY KEY, place int)")
+    admin.rounds("CREATE UNIQUE INDEX ON seats (half(place))")
+    *_, requests = [requests_of(admin, "INSERT INTO seats VALUES ($1, $2)", id, 2 * id) for id in (1, 2)]
+    assert "ALTER" not in str(requests)
+    assert admin.rows("UPDATE seats SET place = 5 WHERE id = 1") == "constraint"
+    assert admin.rows("UPDATE seats SET place = 6 WHERE id = 1 RETURNING half(place)") == [[3]]
+
+
+class TestKeptPlans:
+    """Each function runs several times in a row, so that a cached statement would get its chance to hide something."""
+
+    @staticmethod
+    def create(app: Client, head: str, body: str) -> Client:
+        admin = Client(app.cluster, 1)
+        admin.rounds(f"CREATE FUNCTION {head} LANGUAGE plpgsql AS $$ {body} $$")
+        return admin
+
+    def test_a_scan_without_parameters_is_read_each_time(self, app: Client) -> None:
+        self.create(app, "all_owners(n int) RETURNS int", "BEGIN n := (SELECT count(*) FROM owners); RETURN n; END")
+        assert [app.rows("SELECT all_owners($1)", n) for n in range(3)] == [[[9]]] * 3
+
+    def test_a_call_that_planning_has_folded_is_made_again(self, app: Client) -> None:
+        body = "BEGIN RETURN (SELECT name FROM owners WHERE id = key); END"
+        self.create(app, "name_of(key int) RETURNS text IMMUTABLE", body)
+        self.create(app, "first_name(n int) RETURNS text", "BEGIN RETURN name_of(201); END")
+        assert [app.rows("SELECT first_name($1)", n) for n in range(3)] == [[["owner 1"]]] * 3
+
+    def test_a_record_may_get_other_fields(self, app: Client) -> None:
+        body = """DECLARE r record; BEGIN IF n = 1 THEN r := ROW(n); ELSE r := ROW(n::text); END IF;
+            RETURN r.f1::text; END"""
+        self.create(app, "boxed(n int) RETURNS text", body)
+        assert [app.rows("SELECT boxed($1)", n) for n in (1, 2, 1)] == [[["1"]], [["2"]], [["1"]]]
+
+    def test_a_literal_reads_the_clock_of_each_transaction(self, app: Client) -> None:
+        self.create(app, "is_now(n int) RETURNS bool", "BEGIN RETURN ('{now}'::timestamptz[])[n] = now(); END")
+        for _ in range(3):
+            app.cluster.run(10 * MS)
+            assert app.rows("SELECT is_now($1)", 1) == [[True]]
+
+    def test_a_sequence_is_drawn_from_each_time(self, app: Client) -> None:
+        admin = self.create(app, "ticket(n int) RETURNS int", "BEGIN RETURN nextval('tickets') * n; END")
+        admin.rounds("CREATE SEQUENCE tickets")
+        assert [admin.rows("SELECT ticket($1)", 1) for _ in range(4)] == [[[1]], [[2]], [[3]], [[4]]]
+
+    def test_another_role_needs_its_own_privileges(self, app: Client) -> None:
+        body = "BEGIN RETURN (SELECT code FROM vault WHERE id = n); END"
+        admin = self.create(app, "code_of(n int) RETURNS int", body)
+        admin.rounds("CREATE TABLE vault (id int PRIMARY KEY, code int)")
+        admin.rounds("INSERT INTO vault VALUES (1, 42)")
+        for _ in range(3):
+            assert [admin.rows("SELECT code_of($1)", 1) for _ in range(2)] == [[[42]]] * 2
+            app.rows("SELECT code_of($1)", 1)
+            assert app.response.info.message == "permission denied for table vault"
+
+    def test_other_work_finds_no_cached_statement(self, app: Client) -> None:
+        """Only a run of code gets the rows that a function reads. So anything else must refuse it."""
+        assert [app.rows(f"{OWNER_OF} AS kept", 101) for _ in range(3)] == [[["owner 1"]]] * 3
+        with pytest.raises(NotSupported, match="a function that uses tables"):
+            process.database.connection.run("SELECT owner_of(101)")
 
 
 def test_a_trigger_that_fires_for_several_rows_takes_one_run(app: Client) -> None:
@@ -216,6 +311,21 @@ class TestKeptRows:
             with patch.object(EvaluateCode, "run", wrapper):
                 sql = f"SELECT count(owner_of(doc)) AS {wrapper.__name__} FROM parts WHERE id <= 30"
                 assert app.rows(sql) == [[30]]
+
+    def test_any_other_task_of_the_worker_ends_them(self, app: Client) -> None:
+        run = EvaluateCode.run
+        states = []
+
+        def before_another_task(task: EvaluateCode, evaluator: Any) -> Any:
+            outcome = run(task, evaluator)
+            if process.kept_rows is not None:
+                assert not TaskRunner().run(tasks.encode(WorkerTask("", DeleteTempFiles([])))).has_failed
+                states.append((process.kept_rows, process.database.connection.is_at_savepoint))
+            return outcome
+
+        with patch.object(EvaluateCode, "run", before_another_task):
+            assert app.rows("SELECT count(owner_of(doc)) AS interrupted FROM parts WHERE id <= 30") == [[30]]
+        assert set(states) == {(None, False)}
 
     def test_the_order_of_rows_does_not_show_which_run_has_found_them(self, app: Client) -> None:
         assert app.rows("SELECT ids(1, (ids(31, 60))[30])") == [[list(range(1, 61))]]

@@ -28,7 +28,6 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO
 
-import msgspec
 import psutil
 import psycopg
 from psycopg import pq
@@ -38,6 +37,7 @@ from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres.client import sandbox
 from nodes.postgres.client.builds import explained, refuse_missing_locale
 from nodes.postgres.client.prepared import Command, PreparedStatements
+from nodes.postgres.client.routine_plans import RoutinePlans
 from nodes.postgres.client.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
 from nodes.sql.schema import Locale
 from nodes.sql.values.engine_literals import literal
@@ -175,8 +175,7 @@ class PostgresConnection:
         self._must_succeed = False  # the session ends if it fails
         self._owes_rollback = False
         self.is_at_savepoint = False  # see `roll_back_to`
-        self._forgotten_routines: set[str] = set()  # a rollback would bring their plans back
-        self.planned_routines: set[str] = set()  # as in `sandbox.routines_in`; those that may have cached plans
+        self.routine_plans = RoutinePlans()
         self._readable = select.poll()
         self._readable.register(connection.socket, select.POLLIN)
 
@@ -270,7 +269,7 @@ class PostgresConnection:
         if not stack:
             self.trees[:] = [tree]
         elif title == sandbox.PARSED:
-            self.planned_routines |= {name for name in sandbox.routines_in(stack) if not name.startswith("txstore_")}
+            self.routine_plans.note(stack)
         return self.sandbox.on_tree(title, tree.replace("\n", " "), stack) if self.is_watched else ""
 
     def watch(self) -> None:
@@ -334,14 +333,14 @@ class PostgresConnection:
 
     def roll_back(self) -> None:
         """Has the transaction rolled back before the next request, or by `settle`, so that no answer waits for that."""
-        self._begin(lambda: None)
+        self._start(lambda: None)
+        self.routine_plans.end_transaction()
         self._owes_rollback = True
 
     def roll_back_to(self, savepoint: str) -> None:
         """Rolls back to a savepoint, without waiting. The rest is as after `roll_back`, unless `resume` comes first."""
-        self._begin(lambda: None)  # the last reports may name further routines
-        self._forgotten_routines |= self.planned_routines
-        self._begin(self._send_rollback, f"ROLLBACK TO {savepoint}")
+        self._start(self._send_rollback, savepoint)
+        self.routine_plans.end_transaction()
         self._owes_rollback = self.is_at_savepoint = True
 
     def resume(self) -> None:
@@ -353,22 +352,16 @@ class PostgresConnection:
         """Sends the rollback that is due, without waiting. If that fails, the next request finds the session lost."""
         if self._owes_rollback and self.is_open:
             self._owes_rollback = self.is_at_savepoint = False
-            self.planned_routines |= self._forgotten_routines
-            self._forgotten_routines = set()
             try:
-                self._begin(self._send_rollback, "ROLLBACK")
+                self._start(self._send_rollback, "")
             except PostgresLost:
                 self.close()
 
-    def _send_rollback(self, sql: str) -> None:
-        """Also makes the session forget the plans of users' routines, which PostgreSQL would not report to the sandbox
-        again. DISCARD PLANS would hit our own too.
-        """
-        commands = [Command(sql)]
-        if self.planned_routines:
-            names = msgspec.json.encode(self.planned_routines).decode()
-            commands.append(Command("CALL pg_catalog.txstore_forget_plans($1)", (names,)))
-            self.planned_routines = set()
+    def _send_rollback(self, savepoint: str) -> None:
+        rollback = Command(f"ROLLBACK TO {savepoint}" if savepoint else "ROLLBACK")
+        self._send_required([rollback, *self.routine_plans.after_rollback(is_to_savepoint=bool(savepoint))])
+
+    def _send_required(self, commands: Sequence[Command]) -> None:
         self._send_pipeline([commands])
         self._must_succeed = True
 
@@ -517,6 +510,16 @@ class PostgresConnection:
             return False
 
     def _begin(self, send: object, *arguments: object) -> None:
+        """Works like `_start` for any request but a rollback. It may have to forget plans first (routine_plans.py)."""
+        if self.routine_plans.must_forget:
+            self._start(self._send_forgetting)
+        self._start(send, *arguments)
+
+    def _send_forgetting(self) -> None:
+        is_idle = self._connection.transaction_status == pq.TransactionStatus.IDLE
+        self._send_required(self.routine_plans.forget_kept(is_in_transaction=not is_idle))
+
+    def _start(self, send: object, *arguments: object) -> None:
         """Discards the results of an earlier `send`, and calls this function of libpq to start a request."""
         self.settle()
         self._check_sandbox()

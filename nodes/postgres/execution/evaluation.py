@@ -284,7 +284,7 @@ class Evaluation:
             return PreparedPlan(None)
         txn = self._txn
         may_run_code = self._plan.runs_code or routines.may_reach_routine(database.entries, txn.identifiers, needed)
-        return PreparedPlan(commands_of(statement_setup.entering_sql(txn, may_run_code)))
+        return PreparedPlan(commands_of(statement_setup.entering_sql(txn, may_run_code)), may_run_code)
 
     def _suits_pipeline(self) -> bool:
         """Returns whether the plan does not look at PostgreSQL's catalogs, and its tables need no preparation."""

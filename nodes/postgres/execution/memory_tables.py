@@ -140,7 +140,7 @@ class MemoryTables:
 
     def _written_queries(self) -> Sequence[Command]:
         if self._txn.prepared.written_queries is None:
-            queries = [loader.select_all_sql(stored.table, stored.indexes) for stored in self._txn.written]
+            queries = [loader.select_loaded_sql(stored.table, stored.indexes) for stored in self._txn.written]
             self._txn.prepared.written_queries = list(map(Command, queries))
         return self._txn.prepared.written_queries
 

@@ -106,6 +106,8 @@ class PlainStatement:
     def commands_ahead(self) -> list[Command]:
         txn = self._txn
         work = txn.work
+        if not txn.prepared.may_run_code:
+            self._database.connection.routine_plans.begin_without_code()
         scope = work.plan_id if txn.is_repeated and not work.explains else None  # it stands for role and settings
         txn.statement = Command(txn.statement_sql(), tuple(txn.params()), scope)
         if self._plan.has_effects or not txn.reads_back:

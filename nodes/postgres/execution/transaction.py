@@ -52,8 +52,9 @@ class PreparedPlan:
     The attributes after `runs` are None until a run has needed them. A run of code has a `PreparedPlan` of its own.
     """
 
-    def __init__(self, enter: tuple[Command, ...] | None) -> None:
+    def __init__(self, enter: tuple[Command, ...] | None, may_run_code: bool = True) -> None:
         self.enter = enter
+        self.may_run_code = may_run_code
         self.runs = 0
         self.first_commands: Sequence[Command] | None = None
         self.written_queries: Sequence[Command] | None = None

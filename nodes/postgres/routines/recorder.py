@@ -5,8 +5,7 @@ setup/. dependencies.py turns them into scans. A plan's *shape* is its tree with
 statement in a loop has one shape and many *executions*. A *version* is a row that the statement has tried to write.
 
 *Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
-anew for their values, or else holds for all values. No plan of a user's routine outlives the run
-(`PostgresConnection.roll_back`).
+anew for their values, or else holds for all values. No other plan outlives the run (reuse.py).
 
 Code can forge the report of a version, but that only makes the store read more rows. The reports of probes
 (nested_privileges.py), table locks and events count only if their stack shows that our own function has sent them.
@@ -19,11 +18,16 @@ import re
 
 import msgspec
 
+from nodes.postgres.client.connection import PostgresConnection
 from nodes.postgres.client.sandbox import PARSED, PLANNED, Sandbox, is_raised_by, relations_in, utility_of
 from nodes.postgres.planning.time_input import tried_types
 from nodes.postgres.routines.locking import TableLockRequest
+from nodes.postgres.routines.reuse import NestedStatements, has_system_columns
 from nodes.sql.gather.nested import Execution
 from txstore.errors import truncate_message
+
+SAVEPOINT = "code"
+START_SQL = f"SAVEPOINT {SAVEPOINT}"  # comes last before the statement
 
 MAX_EXACT_BYTES = 16 << 20  # of plans; beyond this their constants are dropped, so that whole tables are read
 EXECUTION_BYTES = 700  # each execution counts as this much, so about 20,000 are examined
@@ -91,6 +95,7 @@ class Recorder(Sandbox):
       column. It maps each to whether the run had rows of it.
     - `modes` has True if the code has deferred constraints, and False if it has made some immediate (modes.py).
     - `notices` has the messages for the client.
+    - `nested` gets the trees within code, if their plans might outlive the run.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
       adds to that list during the run.
     """
@@ -104,6 +109,7 @@ class Recorder(Sandbox):
         self.is_last_plan_new = False
         self.query = ""
         self.own_shape = ""
+        self.nested: NestedStatements | None = None
         self.modes: set[bool] = set()
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
@@ -157,6 +163,8 @@ class Recorder(Sandbox):
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         if title == PARSED and not stack:
             self.query = self.query or tree
+        if stack and self.nested is not None:
+            self.nested.on_tree(title, tree)
         if title == PARSED and self.keeps_inserts and _INSERT in tree and tree not in self.inserts:
             self.inserts.add(tree)
             self._bytes += len(tree)
@@ -199,7 +207,7 @@ class Recorder(Sandbox):
             self._bytes += EXECUTION_BYTES + sum(map(len, values))
 
     def _on_query(self, tree: str, stack: str) -> str:
-        if (" :varattno -" in tree or "{TABLESAMPLECLAUSE " in tree) and tree not in self.physical:
+        if has_system_columns(tree) and tree not in self.physical:
             self.physical.add(tree)
             self._bytes += len(tree)
         return ""
@@ -253,6 +261,23 @@ class Recorder(Sandbox):
         self._version_bytes += len(record)
         if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:
             self.versions = None
+
+
+class BeforeCode(Sandbox):
+    """Judges the reports of a pipeline up to START_SQL, and then hands the connection over to the `recorder`.
+
+    The results of the earlier commands would not tell that moment, because libpq delivers notices ahead of them.
+    """
+
+    def __init__(self, connection: PostgresConnection, recorder: Recorder) -> None:
+        super().__init__()
+        self._connection = connection
+        self._recorder = recorder
+
+    def on_tree(self, title: str, tree: str, stack: str) -> str:
+        if not stack and utility_of(tree) == "TRANSACTIONSTMT" and f" :savepoint_name {SAVEPOINT} " in tree:
+            self._connection.sandbox = self._recorder
+        return super().on_tree(title, tree, stack)
 
 
 class EventRecorder(Sandbox):

@@ -1,4 +1,8 @@
-"""Makes one run of a statement with code: an evaluation during which PostgreSQL reports all that the code does."""
+"""Makes one run of a statement with code: an evaluation during which PostgreSQL reports all that the code does.
+
+With few rows, the statement shares a pipeline with the filling of its tables. That is the only round trip of a read. A
+write needs a second one, because we return to our own role only after the sandbox has seen all reports.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json, json_text
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import Result, missing_function, texts
-from nodes.postgres.client.prepared import Command, commands_of, script_of
+from nodes.postgres.client.prepared import Command, commands_of
+from nodes.postgres.client.routine_plans import forgetting
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import Evaluation, GatherResult, Tables
 from nodes.postgres.execution.program import Compare
@@ -24,14 +29,14 @@ from nodes.postgres.execution.results import EncodedResult
 from nodes.postgres.execution.sequences import read_sequences
 from nodes.postgres.execution.transaction import RunTransaction
 from nodes.postgres.planning import permission_checks
-from nodes.postgres.routines import withholding
+from nodes.postgres.routines import reuse, withholding
 from nodes.postgres.routines.checkpoints import LogReader, Recording
 from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.modes import MODES_QUERY, begin_modes_sql, parse_modes
 from nodes.postgres.routines.reach import load_reach
-from nodes.postgres.routines.recorder import EventRecorder, Recorder
+from nodes.postgres.routines.recorder import SAVEPOINT, START_SQL, BeforeCode, EventRecorder, Recorder
 from nodes.postgres.routines.refreshing import compare_refreshed, refuse_unauthorized_refresh
 from nodes.postgres.routines.replay import ReplayRecorder
 from nodes.postgres.routines.versions import install_checks
@@ -52,6 +57,7 @@ from txstore.protocol.quoting import quote, quote_literal
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 # These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
+_USED_SEQUENCES = Command("CALL pg_catalog.txstore_used_sequences(NULL)")
 _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
 
 
@@ -72,6 +78,8 @@ class CodeRun:
         self._is_large = is_external or sum(map(len, txn.rows)) > loader.ANALYSED_ROWS
         self._outcome = CodeResult(GatherResult(is_stale=True), txn.plan, txn.work.gathered.entries, discovery)
         self._locked_ids: list[str] | None = None  # of the sequences that it has used; None until the statement has run
+        self._has_succeeded = False
+        self._started_at = 0.0
 
     def discover(self, tables: Tables, whole: set[int]) -> CodeResult:
         """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
@@ -90,6 +98,7 @@ class CodeRun:
         database.recompile()
         self._recorder = Recorder(database.connection.clock_readings)
         self._missing_functions = database.names.missing_functions  # its query must not get the client's search path
+        self._nested = reuse.NestedStatements(database)
         outcome.result = Evaluation(self._txn, tables, self).run()
         outcome.notices = self._recorder.notices
         outcome.seq_starts = self._work.seq_states
@@ -264,9 +273,21 @@ class CodeRun:
         return all(temporary.schema_of(entry.name) for entry in same_named)
 
     def commands_ahead(self) -> list[Command]:
-        """The statement is not among them, because the recorder must get its reports, and no earlier ones."""
+        """Returns none if the run must look at the filled tables first, or forget the plans of routines."""
+        txn = self._txn
         discovery = self._discovery
-        return [] if discovery.events or discovery.unlocked or self._closes_tables else self._begin_commands()
+        connection = self._database.connection
+        if discovery.events or discovery.unlocked or self._closes_tables or connection.routine_plans.reported:
+            return []
+        # PostgreSQL checks the right to use a schema only when it analyses a statement, so no other role may reuse it.
+        if len(permission_checks.acting_roles(self._database, self._plan, self._reach.entries)) == 1:
+            connection.routine_plans.begin_run((self._database.context, self._plan.times))
+            self._recorder.nested = self._nested
+        txn.statement = Command(txn.statement_sql(), tuple(txn.params()), scope=None)
+        if (prepared := reuse.prepared_statement(self._database, txn.statement.sql, self._plan.times)) is not None:
+            self._recorder.query = prepared.query
+            txn.statement = txn.statement._replace(scope=prepared.scope)
+        return [*self._begin_code(), txn.statement, *([] if txn.reads_back else [_USED_SEQUENCES])]
 
     @cached_property
     def _settings(self) -> dict[str, str]:
@@ -285,13 +306,20 @@ class CodeRun:
             settings["txstore.salt"] = secrets.token_hex()
         return settings | {"debug_print_plan": "on"}
 
+    def _begin_code(self) -> list[Command]:
+        """Returns the last commands before the statement. The recorder gets all reports that follow them."""
+        connection = self._database.connection
+        connection.sandbox = BeforeCode(connection, self._recorder)
+        self._started_at = time.monotonic()
+        return self._begin_commands
+
+    @cached_property
     def _begin_commands(self) -> list[Command]:
-        """Returns the last commands before the statement."""
-        commands = [Command("SAVEPOINT code"), _set_local(self._settings)]
+        commands = [_set_local(self._settings)]
         path = self._database.entries.search_path
         if self._puts_temp_last and path[:1] == (self._plan.context.temp_schema,):
             commands.append(Command(f"SET LOCAL search_path = {', '.join(map(quote, (*path[1:], path[0])))}"))
-        return commands
+        return [*commands, Command(START_SQL, scope=None)]
 
     def may_read_catalogs(self) -> bool:
         return self._reach.may_use_any_entry or self._txn.names_catalogs()
@@ -319,21 +347,20 @@ class CodeRun:
             self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write, discovery.failures)
+        is_sent = self._txn.statement is not None
         # PostgreSQL does not report a plan that it has cached, such as one of a routine that loading has run.
-        if connection.planned_routines:
-            self._aside(script_of(self._forget_plans_commands()))
-        self._txn.run_own(self._begin_commands())
-        connection.sandbox = self._recorder
-        started_at = time.monotonic()
-        has_failed = True
+        if not is_sent and connection.routine_plans.reported:
+            self._txn.run_own(self._forget_plans_commands())
+        self._txn.run_own(self._begin_commands if is_sent else self._begin_code())
+        assert connection.sandbox is self._recorder, "the recorder has taken over"
         try:
             result = self._txn.result(sql, chunk_rows)
-            has_failed = False
+            self._has_succeeded = True
         finally:
             connection.sandbox = Sandbox()
-            self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
+            self._outcome.has_timed_out = time.monotonic() - self._started_at >= discovery.timeout_ms / 1000
             if connection.is_open:
-                self._end_code(has_failed, free)
+                self._end_code(free)
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._txn.written = []
@@ -416,29 +443,28 @@ class CodeRun:
             recording.events = self._captured_events([id for id, _ in triggers], names)
         return recording
 
-    def _end_code(self, has_failed: bool, free: list[Result]) -> None:
+    def _end_code(self, free: list[Result]) -> None:
         """Undoes the settings of the run, leaves the client's context, and opens the closed tables. It
         also notes the sequences that the code has used, and moves the rows that SKIP LOCKED has chosen from `unlocked`
         to the outcome. `free` has the rows of these tables from before the run.
         """
         connection = self._database.connection
-        commands = [Command("ROLLBACK TO code")] if has_failed else []
+        has_failed = not self._has_succeeded
+        if self._txn.statement is not None and not (has_failed or self._txn.reads_back or self._recorder.modes):
+            self._note_used_sequences([_USED_SEQUENCES])  # only the rollback follows
+            return
+        commands = [Command(f"ROLLBACK TO {SAVEPOINT}")] if has_failed else []
         commands.append(_set_local(dict.fromkeys(reversed(self._settings))))
         commands += commands_of(leave_sql(self._database, self._plan.times))
         if self._txn.enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
             commands += self._forget_plans_commands()
         if self._guard.closed_ids:
             commands.append(Command(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})", scope=None))
-        commands.append(Command("CALL txstore_used_sequences(NULL)"))
-        try:
-            if self._txn.enter is not None and not has_failed:
-                connection.send_ahead([*commands, *self._txn.read_back_queries()])
-            (used,) = self._txn.run_own(commands)
-        except StoreError:  # the run may have left anything
-            connection.close()
-            raise
+        commands.append(_USED_SEQUENCES)
+        if self._txn.enter is not None and not has_failed:
+            connection.send_ahead([*commands, *self._txn.read_back_queries()])
+        self._note_used_sequences(commands)
         self._txn.has_left = True
-        self._locked_ids = texts(used)[0][0].split()
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
         touched = {} if self._recorder.changes_schema else self._txn.touched(list(unlocked), free)
@@ -453,11 +479,34 @@ class CodeRun:
             if candidates:
                 self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
 
+    def _note_used_sequences(self, commands: list[Command]) -> None:
+        """Runs the first commands after the code, of which the last one is _USED_SEQUENCES."""
+        try:
+            (used,) = self._txn.run_own(commands)
+        except StoreError:  # the run may have left anything
+            self._database.connection.close()
+            raise
+        self._locked_ids = texts(used)[0][0].split()
+
     def _forget_plans_commands(self) -> list[Command]:
         """Returns the commands that make the session forget the plans within the routines that it has run."""
-        names = sorted(self._database.connection.planned_routines)
-        self._database.vacuum.count_dead_entries(len(names))
-        return [Command("CALL pg_catalog.txstore_forget_plans($1)", (json_text(names),))] if names else []
+        reported = self._database.connection.routine_plans.reported
+        self._database.vacuum.count_dead_entries(len(reported))
+        return forgetting(reported)
+
+    def _keep_plans(self) -> None:
+        """Keeps the statement prepared, and the plans of its routines cached, as far as that can hide nothing."""
+        connection = self._database.connection
+        statement = self._txn.statement
+        keeps = False
+        if self._has_succeeded and statement is not None:
+            if statement.scope is None:
+                reuse.note_statement(self._database, statement.sql, self._plan.times, self._recorder.query)
+            # By set_config, which is an effect, the code may have asked for generic plans.
+            nested = self._recorder.nested
+            keeps = nested is not None and not connection.effects and nested.may_stay_cached(self._code)
+        connection.routine_plans.end_run(keeps)
+        self._database.vacuum.count_dead_entries(len(connection.routine_plans.reported))
 
     def _cannot_count(self) -> bool:
         """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if
@@ -543,7 +592,8 @@ class CodeRun:
             written = self._plan.tables[at].table
             count = [table for table, _ in versions or ()].count(str(written.id))
             filled[written.sql_name] += count - self._txn.added if is_counted else MAX_DEAD_ROWS
-        self._database.vacuum.count_dead_entries(len(self._database.connection.planned_routines))
+        self._database.connection.sandbox = Sandbox()
+        self._keep_plans()
         self._database.vacuum.count_dead_entries(10 * (self._recorder.changes_schema or bool(self._recorder.refreshed)))
         if self._recorder.changes_schema:
             self._database.forget_types()

@@ -146,7 +146,7 @@ END $$;
 
 -- Lists the sequences that the transaction has used. No exception releases their locks.
 CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SET search_path = pg_catalog, pg_temp SET debug_print_plan = off AS $$ BEGIN
     SELECT string_agg(DISTINCT relation::text, ' ') INTO ids FROM txstore_real_pg_lock_status()
         WHERE pid = txstore_real_pg_backend_pid() AND relation >= 16384 AND mode = 'RowExclusiveLock';
 END $$;

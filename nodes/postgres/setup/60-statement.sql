@@ -30,11 +30,12 @@ CREATE PROCEDURE pg_catalog.txstore_set_local(settings jsonb) LANGUAGE plpgsql
     END LOOP;
 END $$;
 
--- Makes the session forget the plans within the users' routines of these names, each cut off at a double quote.
-CREATE PROCEDURE pg_catalog.txstore_forget_plans(names jsonb) SECURITY DEFINER LANGUAGE plpgsql
+-- Makes the session forget the plans within the users' routines of these names, each cut off at a double quote. They come
+-- as a JSON array.
+CREATE PROCEDURE pg_catalog.txstore_forget_plans(names text) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET plan_cache_mode = force_generic_plan
-    SET enable_seqscan = off AS $$ BEGIN
-    UPDATE pg_proc SET procost = procost WHERE oid >= 16384 AND names ? split_part(proname, '"', 1);
+    SET enable_seqscan = off AS $$ DECLARE listed jsonb := names; BEGIN
+    UPDATE pg_proc SET procost = procost WHERE oid >= 16384 AND listed ? split_part(proname, '"', 1);
 END $$;
 
 -- A kept row (catalog/kept_rows.py) still has the `xmax` of an earlier run that has locked or changed it. That is the id

@@ -15,6 +15,8 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'ask_session',
         -- These procedures end a client's role, and refuse to run within code.
         'become', 'lend_role',
+        -- These come right before and after a client's statement, and refuse that too.
+        'forget_plans', 'used_sequences',
         -- This one can do no more than SET.
         'set_local',
         -- We add calls of these to the statements, the code and the tables of users.

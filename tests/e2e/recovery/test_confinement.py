@@ -139,7 +139,13 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         return {name for (name,) in superuser.execute(query)}
 
     # The worker calls these while its transaction has a user's role. Users are refused (test_intrusion.py).
-    assert public("prokind = 'p'") == {"txstore_become", "txstore_lend_role", "txstore_set_local"}
+    assert public("prokind = 'p'") == {
+        "txstore_become",
+        "txstore_forget_plans",
+        "txstore_lend_role",
+        "txstore_set_local",
+        "txstore_used_sequences",
+    }
     assert public("oid IN (SELECT lanvalidator FROM pg_language)") == set()
     # These run as the superuser, so they must never get an object of a user.
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {

@@ -49,9 +49,11 @@ def test_our_routines_cannot_be_compiled_with_the_types_of_a_user(mallory):
         mallory.execute("SELECT 'text', plpgsql_validator('set_config'::regproc), set_config('a.b', 'c', true)")
 
 
-@pytest.mark.parametrize("procedure", ["txstore_become", "pg_catalog.txstore_lend_role"])
+@pytest.mark.parametrize(
+    "procedure", ["txstore_become", "pg_catalog.txstore_lend_role", "txstore_forget_plans", "txstore_used_sequences"]
+)
 @pytest.mark.parametrize("form", ["CALL {}", "DO $$ BEGIN CALL {}; END $$"])
-def test_a_role_cannot_call_the_procedures_that_switch_roles(mallory, procedure, form):
+def test_a_role_cannot_call_the_procedures_around_its_statement(mallory, procedure, form):
     with pytest.raises(psycopg.NotSupportedError):
         mallory.execute(form.format(f"{procedure}('txstore')"))
 
