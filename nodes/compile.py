@@ -37,9 +37,9 @@ FOLDERS = (
 # gather/costs.py is left out, because mypyc takes the `prod` of floats for an integer, and fails at run time.
 SQL_MODULES = (
     "sql/binding.py", "sql/gather/access_paths.py", "sql/gather/changes.py", "sql/gather/indexes.py",
-    "sql/gather/read_fragments.py", "sql/gather/rows.py", "sql/inline/evaluation.py", "sql/inline/searches.py",
-    "sql/inline/writes.py", "sql/keys.py", "sql/literals.py", "sql/prepare.py", "sql/time_budget.py",
-    "sql/values/text_format.py",
+    "sql/gather/read_fragments.py", "sql/gather/rows.py", "sql/gather/search_sql.py", "sql/inline/evaluation.py",
+    "sql/inline/searches.py", "sql/inline/writes.py", "sql/keys.py", "sql/literals.py", "sql/prepare.py",
+    "sql/time_budget.py", "sql/values/text_format.py",
 )  # fmt: skip
 WORKER_MODULES = ("workers/kept_plans.py", "workers/pool.py")
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too

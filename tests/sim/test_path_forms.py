@@ -1,14 +1,21 @@
-"""Tests that filters which share their access paths would each have got these."""
+"""Tests that filters which share their access paths or their SQL would each have got these."""
 
 from __future__ import annotations
 
 import random
 from unittest.mock import patch
 
-from nodes.sql.gather import access_paths
+from msgspec.structs import replace
+
+from nodes.lru import LruCache
+from nodes.sql.gather import access_paths, read_fragments
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.row_filters import MAX_LOOKUP_KEYS, RowFilter
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.plans.gathered import SortKey
+from nodes.sql.shard_map import ShardMap
 from tests.sim.lockstep import Client, lockstep
+from tests.support.embedded_postgres import Schema
 
 TESTS = ['("a" IS NULL)', '("b" IS NOT NULL)', '("c" = 1)']
 
@@ -45,3 +52,36 @@ def test_the_form_of_a_filter_decides_its_paths():
     assert len(set(map(id, shared))) < 0.8 * len(filters)
     with patch.object(RowFilter, "form", return_value=None):
         assert [access_paths.candidates(stored, row_filter) for row_filter in filters] == shared
+
+
+def test_the_form_of_a_search_decides_its_fragments():
+    table = Schema("CREATE TABLE t (id int PRIMARY KEY, a int, b int, c text)").engine.table_named("t")
+    assert table is not None
+    rng = random.Random(2)
+    searches = []
+    for _ in range(300):
+        row_filter = random_filter(rng)
+        context = ReadContext(0, ShardMap(2))
+        keys = [(1,), (2,)]
+        for _ in range(8):  # each differs from the one before it in one respect
+            changes = {
+                "limit": [0, 1, 5, 500],
+                "after": [None, {"s1": []}, {"s2": [7]}],
+                "last": [[value] * len(row_filter.order) for value in (None, 3)],
+                "projection": [(), (1,)],
+                "ranges": [[], [('"id"', "<", 9)]],
+                "equal": [row_filter.equal[1:]],
+            }
+            name = rng.choice([*changes, "wait", "max_rows", "keys"])
+            if name == "wait":
+                context = replace(context, wait=rng.choice(list(WaitPolicy)))
+            elif name == "max_rows":
+                context = replace(context, max_rows=rng.choice([0, 10, 20]))
+            elif name == "keys":
+                keys = rng.choice([[()], [(1,)]])
+            else:
+                row_filter = replace(row_filter, **{name: rng.choice(changes[name])})
+            searches.append((context, table, keys, row_filter))
+    shared = [read_fragments.read(*search) for search in searches]
+    with patch.object(read_fragments, "_searches", LruCache(0)):
+        assert [read_fragments.read(*search) for search in searches] == shared

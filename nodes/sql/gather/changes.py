@@ -25,6 +25,7 @@ from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.gather.search_sql import one_of
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, TableDef
@@ -112,9 +113,7 @@ class TableWriter:
         self._identity = list(range(len(table.columns)) if table.job_id else table.primary_key)
         self._locks_pointers = table.is_searched_by_pointer
         head = f"DELETE FROM {table.physical}"
-        self._delete = (
-            f"{head} WHERE {read_fragments.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
-        )
+        self._delete = f"{head} WHERE {one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
         self._condition = len(head), len(self._delete)
         assignments = [f"{column.sql} = ?{number}" for number, column in enumerate(table.columns, 1)]
         head = f"UPDATE {table.physical} SET {', '.join(assignments)}"
@@ -161,7 +160,7 @@ class TableWriter:
         """
         head = f"DELETE FROM {self.table.physical}"
         pointer = [column.sql for column in indexes.pointer_columns(self.table)]
-        sql = f"{head} WHERE {read_fragments.one_of(pointer, 1, 0)}"
+        sql = f"{head} WHERE {one_of(pointer, 1, 0)}"
         intention = Lock(self.table.id, b"", LockMode.IX)
         pieces = []
         for shard, (of_shard, paths) in self._places(pointers, context.shards).items():

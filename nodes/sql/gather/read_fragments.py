@@ -12,16 +12,18 @@ from collections.abc import Hashable, Sequence
 from functools import lru_cache
 
 from nodes.lru import LruCache
-from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, column_list, placeholders, snapshot_of, version_conditions
+from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import indexes, rows
+from nodes.sql.gather.access_paths import COLUMN_BYTES
 from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.row_filters import RowFilter, Tuples
+from nodes.sql.gather.search_sql import LEFT_OUT, MAX_TEXTS, SearchSql
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plans.gathered import SortKey
-from nodes.sql.pushdown.expressions import joined, last_parameter
+from nodes.sql.pushdown.expressions import last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, TableDef
 from txstore.protocol.requests import Value
 
@@ -29,9 +31,9 @@ MAX_VALUES = 10_000  # the most parameters for a fragment's keys; with its other
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 MAX_CACHED_TABLES = 2_048  # what follows from a definition is kept for so many tables and indexes
 MAX_PADDED_VALUES = 1_024  # see `padded`
-MAX_TEXTS_BYTES = 4 << 20  # of the fragments' texts that a process keeps
+MAX_SEARCHES_BYTES = 8 << 20  # of the forms of search that a process keeps, with the definitions that they keep alive
+SEARCH_BYTES = 4 << 10
 
-_texts = LruCache[Hashable, tuple[str, str, tuple[int, int]]](MAX_TEXTS_BYTES)
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
 
@@ -50,16 +52,7 @@ def read(
     may_split = window is None and row_filter.after is None
     if len(keys) > MAX_LOCKED_KEYS and may_split and (context.writes or context.row_mode) and not context.at_snapshot:
         return in_locked_groups(context, table, keys, row_filter)
-    search = _Search(context, table, keys, row_filter)
-    chunk_size = MAX_VALUES // max(len(keys[0]), 1)
-    parts: FragmentsByShard = {}
-    for name, (shard_keys, locks) in route(context, table, keys).items():
-        if row_filter.after is None or name in row_filter.after:
-            after = row_filter.after[name] if row_filter.after else []
-            chunks = [shard_keys[start : start + chunk_size] for start in range(0, len(shard_keys), chunk_size)]
-            share = (0, row_filter.limit) if window is None else window.share_of(name)
-            parts[name] = [search.fragment(chunk, after, locks, share) for chunk in chunks]
-    return parts
+    return _search_for(context, table, len(keys[0]), row_filter).fragments(context, keys, row_filter, window)
 
 
 def in_locked_groups(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
@@ -116,144 +109,159 @@ def locks_of(context: ReadContext, table: TableDef, paths: list[list[bytes]]) ->
     ]
 
 
-@lru_cache(maxsize=MAX_CACHED_TABLES)
-def _packing_head(table: TableDef, projection: tuple[int, ...], max_bytes: int, is_page: bool) -> str:
-    """Returns the SQL of a fragment that packs all its rows together, up to the name of its table."""
-    last = rows.last_key(table, "packed") if is_page else "NULL"
-    packed = f"SELECT count(*) AS found, {rows.pack_sql(table, projection, max_bytes)} AS packed FROM (SELECT * FROM "
-    return f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
-
-
 class _Search:
-    """Builds the fragments of one search. They differ only in their keys, which are the last values of the condition.
-    Their texts have no values, so all searches of the same form share them."""
+    """Holds what the searches of one form share, whatever their values. Get it from `_search_for`.
 
-    def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
-        self._context = context
-        self._table = table
-        self._names = names = key_expressions(table, None)
-        self._keyed = list(names[: len(keys[0])])
-        key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
-        self._conjuncts, self._params = residual_sql(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
-        self._key_bounds: list[str] = []  # these repeat the conjuncts that end a walk along the keys
-        for compared, operator, value in row_filter.ranges if row_filter.after is not None else ():
-            if compared in names and operator in ("<", "<="):
-                self._params.append(value)
-                self._key_bounds.append(f"{compared} {operator} ?{len(self._params)}")
-        order = ", ".join(
-            [sort_key_sql(table, sort_key) for sort_key in row_filter.order] if row_filter.after is None else names
-        )
-        self._tail = f" ORDER BY {order}" if order else ""
-        self._limits: list[Value] = []  # the last two parameters with SKIP LOCKED: LIMIT and OFFSET
-        self._row_locks = None if context.wait == WaitPolicy.WAIT else RowLocks(context.mode, context.wait, 0)
-        if context.wait == WaitPolicy.SKIP_LOCKED:
-            packed = f"CAST(json_array({rows.pack_row_sql(table)}) AS BLOB)"
-            self._head = f"SELECT 1, {packed}, NULL, {', '.join(names)} FROM "
-            self._limits = [row_filter.limit or -1, 0]
-            is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
-            wanted = -1 if is_page else row_filter.limit or -1
-            self._row_locks = RowLocks(
-                context.mode,
-                WaitPolicy.SKIP_LOCKED,
-                len(names),
-                wanted,
-                context.defers_locks,
-                is_page,
-                is_short=context.is_short,
-            )
-        else:
-            max_bytes = row_filter.max_bytes(context.shards)
-            self._head = _packing_head(table, row_filter.projection, max_bytes, row_filter.after is not None)
-        self._max_rows = context.max_rows and context.max_rows + 1
-        # A search that stops early is cheap enough for the shard's event loop.
-        self._is_page = row_filter.after is not None
-        self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
-        is_bounded = bool(self._keyed) or has_key_range(table, row_filter)
-        self._is_index_range = self._row_locks is None and not self._keyed and reads_index_range(table, row_filter)
-        self._is_scan = not is_bounded and (self._is_page or not self._stops_early)
-        conditions = tuple(self._conjuncts + self._key_bounds), len(self._params), len(self._keyed)
-        self._form = table, self._head, conditions, self._tail, self._max_rows
-
-    def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock], share: tuple[int, int]) -> Fragment:
-        """Returns the fragment for these keys. It begins after the row with the key `after`, unless that is [].
-
-        `share` has the numbers of rows that it skips and returns, where (0, 0) stands for all.
-        """
-        depth = len(self._keyed)
-        if len(keys) == 1 and depth < len(after) and tuple(after[:depth]) == tuple(keys[0]):
-            after = after[depth:]  # beside an equality, SQLite searches only by a bound on the following columns
-        value_count = len(self._params) + len(keys) * len(self._keyed) + len(after) + len(self._limits)
-        keys = padded(self._context, keys)
-        params = self._params + [value for key in keys for value in key] + after + self._limits
-        form = (self._form, len(keys), len(after), share)
-        if (text := _texts.get(form)) is None:
-            text = self._text(len(keys), len(after), share)
-            _texts.put(form, text, 2 * (len(text[0]) + len(text[1])))
-        sql, snapshot_sql, condition = text
-        is_narrow = bool(self._keyed) and value_count <= MAX_KEYS_ON_LOOP
-        return Fragment(
-            self._context.statement,
-            sql,
-            params,
-            [(self._table.id, self._table.version)],
-            locks,
-            writes=False,
-            snapshot_sql=snapshot_sql,
-            point=is_narrow and len(self._keyed) == len(self._names),
-            rows=self._row_locks,
-            condition=condition,
-            is_narrow=is_narrow or self._stops_early or (self._is_index_range and not share[0]),
-            is_scan=self._is_scan,
-        )
-
-    def _text(self, key_count: int, after_count: int, share: tuple[int, int]) -> tuple[str, str, tuple[int, int]]:
-        """Returns a fragment's `sql`, `snapshot_sql` and `condition`. It resumes after a key, of which it has the last
-        `after_count` values.
-        """
-        of_keys: list[str] = []
-        resumed: list[str] = []
-        count = len(self._params)
-        tail = self._tail
-        if self._keyed:
-            of_keys.append(one_of(self._keyed, key_count, count))
-            count += key_count * len(self._keyed)
-        if after_count:
-            resumed.append(f"({', '.join(self._names[-after_count:])}) > {placeholders(after_count, 1, count)}")
-            count += after_count
-        # Of two lower bounds, SQLite searches by the first. With the statement's own, each page would start over.
-        conjuncts = resumed + self._conjuncts + of_keys
-        if self._limits:
-            tail += f" LIMIT ?{count + 1} OFFSET ?{count + 2}"
-            count += len(self._limits)
-        else:
-            skipped, limit = share
-            tail += f" LIMIT {limit or self._max_rows}" if limit or self._max_rows else ""
-            tail += f" OFFSET {skipped}))" if skipped else "))"
-        where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
-        start = self._head + self._table.physical
-        if resumed and not self._limits:
-            source = _snapshot_in_order(self._table, resumed + self._key_bounds + of_keys, count + 1)
-            # These rows come in order. With another ORDER BY, SQLite would sometimes read and sort them all.
-            snapshot_sql = f"{self._head}{source}{where}{tail.removeprefix(self._tail)}"
-        else:
-            snapshot_sql = f"{self._head}{snapshot_of(self._table, count + 1)}{where}{tail}"
-        return start + where + tail, snapshot_sql, (len(start), len(start) + len(where))
-
-
-def _snapshot_in_order(table: TableDef, bounds: list[str], ts_parameter: int) -> str:
-    """Works like `snapshot_of` for the keys within the `bounds`, but merges the versions before it filters them.
-
-    Otherwise SQLite looks for the next wanted row both in the table and in its history. One of the two often has none,
-    and then each page would read all the rest of it.
+    It leaves out conditions that would need too many parameters. That only reads more rows, which PostgreSQL filters.
     """
-    columns = column_list(table)
-    keys = ", ".join(key_expressions(table, None))
-    within = " AND ".join(bounds)
-    current = f"SELECT _ts, NULL AS _end, {columns} FROM {table.physical} WHERE {within}"
-    history = f"SELECT _ts, _end, {columns} FROM {table.physical}__history WHERE {within}"
-    has_begun, was_current = version_conditions(f"?{ts_parameter}")
-    versions = f"{current} UNION ALL {history} ORDER BY {keys} LIMIT -1"  # the LIMIT keeps other conditions outside
-    return f"(SELECT {columns} FROM ({versions}) WHERE {has_begun} AND (_end IS NULL OR {was_current}))"
+
+    def __init__(self, context: ReadContext, table: TableDef, depth: int, row_filter: RowFilter) -> None:
+        self._table = table
+        self._depth = depth
+        names = key_expressions(table, None)
+        keyed = names[:depth]
+        conjuncts = [conjunct for conjunct in row_filter.conjuncts if last_parameter(conjunct) <= MAX_VALUES]
+        # These are the positions of the equalities that the keys do not apply.
+        self._listed = [
+            position
+            for position, (exprs, _) in enumerate(row_filter.equal)
+            if not set(exprs) <= set(keyed) and last_parameter(",".join(exprs)) <= MAX_VALUES
+        ]
+        lists = [tuple(row_filter.equal[position][0]) for position in self._listed]
+        conditions = " ".join([*conjuncts, *[expression for exprs in lists for expression in exprs]])
+        named = set(_PARAMETER.findall(conditions))
+        self._is_named = [str(number) in named for number in range(1, 1 + last_parameter(conditions))]
+        value_count = len(self._is_named)
+        if row_filter.last:
+            # It comes first, so that SQLite searches by it, and not by a lower bound of the statement.
+            conjuncts.insert(0, _keyset_condition(table, row_filter.order, row_filter.last, value_count))
+            value_count += len(row_filter.last)
+        is_page = row_filter.after is not None
+        self._bounding: list[int] = []  # the positions of the ranges that end a walk along the keys
+        bounds: list[str] = []
+        for position, (compared, operator, _) in enumerate(row_filter.ranges):
+            if is_page and compared in names and operator in ("<", "<="):
+                value_count += 1
+                self._bounding.append(position)
+                bounds.append(f"{compared} {operator} ?{value_count}")
+        order = ", ".join(names if is_page else [sort_key_sql(table, sort_key) for sort_key in row_filter.order])
+        if context.wait == WaitPolicy.SKIP_LOCKED:
+            head = f"SELECT 1, CAST(json_array({rows.pack_row_sql(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
+            tail = ""
+        else:
+            last = rows.last_key(table, "packed") if is_page else "NULL"
+            packed = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
+            head = f"SELECT found, CAST(packed AS BLOB), {last} FROM (SELECT count(*) AS found, {packed} AS packed"
+            head += " FROM (SELECT * FROM "
+            tail = f" LIMIT {context.max_rows + 1}))" if context.max_rows and not row_filter.limit else "))"
+        self._has_limit = context.wait == WaitPolicy.SKIP_LOCKED or row_filter.limit > 0
+        key_bounds = None if context.wait == WaitPolicy.SKIP_LOCKED else bounds
+        lists.append(keyed)
+        self._sql = SearchSql(table, head, conjuncts, value_count, lists, order, self._has_limit, tail, key_bounds)
+        self.size = SEARCH_BYTES + COLUMN_BYTES * len(table.columns) + sum(map(len, row_filter.conjuncts))
+        self.size += 2 * MAX_TEXTS * (len(head) + len(conditions)) + 8 * value_count
+        # A search that stops early is cheap enough for the shard's event loop.
+        waits = context.wait == WaitPolicy.WAIT
+        self._stops_early = waits and reads_first_keys(table, row_filter)
+        self._is_index_range = waits and not depth and reads_index_range(table, row_filter)
+        self._is_scan = not (depth > 0 or has_key_range(table, row_filter)) and (is_page or not self._stops_early)
+
+    def fragments(
+        self, context: ReadContext, keys: Tuples, row_filter: RowFilter, window: Window | None
+    ) -> FragmentsByShard:
+        """Does the work of `read`."""
+        table = self._table
+        depth = self._depth
+        values, lengths = self._values(row_filter, 3 * MAX_VALUES - min(len(keys) * depth, MAX_VALUES))
+        row_locks = None if context.wait == WaitPolicy.WAIT else _row_locks(context, table, row_filter)
+        chunk_size = MAX_VALUES // (depth or 1)
+        parts: FragmentsByShard = {}
+        for name, (shard_keys, locks) in route(context, table, keys).items():
+            if row_filter.after is not None and name not in row_filter.after:
+                continue
+            after = row_filter.after[name] if row_filter.after else []
+            skipped, count = (0, row_filter.limit) if window is None else window.share_of(name)
+            limits: list[Value] = []
+            if context.wait == WaitPolicy.SKIP_LOCKED:
+                limits = [row_filter.limit or -1, 0]
+            elif self._has_limit:
+                limits = [count or (context.max_rows + 1 if context.max_rows else -1), skipped]
+            parts[name] = []
+            for start in range(0, len(shard_keys), chunk_size):
+                chunk = shard_keys[start : start + chunk_size]
+                has_few_keys = depth > 0 and len(values) + len(chunk) * depth + len(after) <= MAX_KEYS_ON_LOOP
+                chunk = padded(context, chunk)
+                resumed = after
+                if len(chunk) == 1 and depth < len(after) and tuple(after[:depth]) == tuple(chunk[0]):
+                    resumed = after[depth:]  # beside an equality, SQLite searches only by a bound on later columns
+                text = self._sql.text((*lengths, len(chunk)), len(resumed))
+                params = values + [value for key in chunk for value in key] + resumed + limits
+                fragment = Fragment(context.statement, text.sql, params, [(table.id, table.version)], locks, False)
+                fragment.snapshot_sql = text.snapshot_sql
+                fragment.condition = text.condition
+                fragment.point = has_few_keys and depth == len(table.primary_key)
+                fragment.rows = row_locks
+                fragment.is_narrow = has_few_keys or self._stops_early or (self._is_index_range and not skipped)
+                fragment.is_scan = self._is_scan
+                parts[name].append(fragment)
+        return parts
+
+    def _values(self, row_filter: RowFilter, max_values: int) -> tuple[list[Value], list[int]]:
+        """Returns the parameters that precede the keys, and the lengths of the lists among them.
+
+        Those that the SQL does not name become None, so that a long value which the statement writes is not sent with
+        each read.
+        """
+        params = zip(row_filter.params, self._is_named, strict=False)
+        values: list[Value] = [value if is_named else None for value, is_named in params]
+        values += row_filter.last or []
+        values += [row_filter.ranges[position][2] for position in self._bounding]
+        lengths = []
+        for position in self._listed:
+            compared, tuples = row_filter.equal[position]
+            if len(values) + len(compared) * len(tuples) <= max_values:
+                values += [value for listed in tuples for value in listed]
+                lengths.append(len(tuples))
+            else:
+                lengths.append(LEFT_OUT)
+        return values, lengths
+
+
+_searches = LruCache[Hashable, _Search](MAX_SEARCHES_BYTES)
+
+
+def _search_for(context: ReadContext, table: TableDef, depth: int, row_filter: RowFilter) -> _Search:
+    """Returns the search by key prefixes of `depth` values. Its `form` must have all that `_Search` is built from."""
+    form = (
+        table,
+        depth,
+        context.wait,
+        context.max_rows,
+        tuple(row_filter.conjuncts),
+        tuple([tuple(exprs) for exprs, _ in row_filter.equal]),
+        tuple([(compared, operator) for compared, operator, _ in row_filter.ranges]),
+        tuple(row_filter.order),
+        row_filter.limit > 0,
+        row_filter.limit > MAX_KEYS_ON_LOOP,
+        row_filter.after is None,
+        tuple([value is None for value in row_filter.last or []]),
+        row_filter.projection,
+        row_filter.max_bytes(context.shards),
+    )
+    if (search := _searches.get(form)) is None:
+        search = _Search(context, table, depth, row_filter)
+        _searches.put(form, search, search.size)
+    return search
+
+
+def _row_locks(context: ReadContext, table: TableDef, row_filter: RowFilter) -> RowLocks:
+    """Returns how a search with NOWAIT or SKIP LOCKED locks its rows."""
+    if context.wait != WaitPolicy.SKIP_LOCKED:
+        return RowLocks(context.mode, context.wait, 0)
+    is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
+    wanted = -1 if is_page else row_filter.limit or -1
+    width = len(table.primary_key)
+    return RowLocks(context.mode, context.wait, width, wanted, context.defers_locks, is_page, is_short=context.is_short)
 
 
 def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
@@ -268,41 +276,6 @@ def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
 def reads_index_range(table: TableDef, row_filter: RowFilter) -> bool:
     """Returns whether the filter bounds the first key of an index. Like a key prefix, that usually has few entries."""
     return table.is_stored_index and bool(row_filter.conjuncts) and not table.is_inverted
-
-
-def residual_sql(
-    table: TableDef, keyed: list[str], row_filter: RowFilter, max_values: int
-) -> tuple[list[str], list[Value]]:
-    """Returns the conditions besides those on the `keyed` columns, and their parameters.
-
-    It leaves out conditions that would need too many parameters. That only reads more rows, which PostgreSQL filters.
-    """
-    conjuncts = [conjunct for conjunct in row_filter.conjuncts if last_parameter(conjunct) <= MAX_VALUES]
-    others = [(exprs, tuples) for exprs, tuples in row_filter.equal if not set(exprs) <= set(keyed)]
-    others = [(exprs, tuples) for exprs, tuples in others if last_parameter(",".join(exprs)) <= MAX_VALUES]
-    params = _used_values(
-        " ".join([*conjuncts, *[expression for exprs, _ in others for expression in exprs]]), row_filter.params
-    )
-    for compared, tuples in others:
-        if len(params) + len(compared) * len(tuples) <= max_values:
-            conjuncts.append(one_of(compared, len(tuples), len(params)))
-            params += [value for values in tuples for value in values]
-    if row_filter.last:
-        # It comes first, so that SQLite searches by it, and not by a lower bound of the statement.
-        conjuncts.insert(0, _keyset_condition(table, row_filter.order, row_filter.last, len(params)))
-        params += row_filter.last
-    return conjuncts, params
-
-
-def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
-    """Returns the parameters for `sql`. Those that it does not name become None, so that a long value which the
-    statement writes is not sent with each read.
-    """
-    if "?" not in sql:
-        return []
-    named = set(_PARAMETER.findall(sql))
-    numbered = enumerate(params[: last_parameter(sql)], 1)
-    return [value if str(number) in named else None for number, value in numbered]
 
 
 def _keyset_condition(table: TableDef, order: Sequence[SortKey], last: list[Value], before: int) -> str:
@@ -321,16 +294,6 @@ def _keyset_condition(table: TableDef, order: Sequence[SortKey], last: list[Valu
         )
         cases.append(f"WHEN {name} IS NOT ?{number} THEN {int(sort_key.nulls_first) if value is None else is_after}")
     return f"CASE {' '.join(cases)} ELSE 0 END"
-
-
-def one_of(compared: Sequence[str], count: int, before: int) -> str:
-    """Returns the condition that the expressions equal one of `count` tuples, which follow `before` parameters."""
-    values_sql = placeholders(len(compared), count, before)
-    if count == 1:
-        return f"({', '.join(compared)}) = {values_sql}"
-    if len(compared) == 1:
-        return f"{compared[0]} IN ({values_sql})"
-    return f"({', '.join(compared)}) IN (VALUES {values_sql})"
 
 
 def compared_of(table: TableDef, position: int) -> str:

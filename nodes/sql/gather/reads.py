@@ -16,7 +16,7 @@ from nodes.sql.gather.costs import Choice
 from nodes.sql.gather.estimates import UNKNOWN, TableStatistics, key_expressions
 from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
-from nodes.sql.gather.read_fragments import MAX_VALUES, read, residual_sql, together
+from nodes.sql.gather.read_fragments import MAX_VALUES, read, together
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plans.gathered import IndexedTable
@@ -111,7 +111,7 @@ def _unbuilt_plan(
                 row_filter = replace(row_filter, conjuncts=())
             return ReadPlan(context, table, read(context, table, keys, row_filter), "by key", is_direct=True)
     if len(row_filter.params) > MAX_VALUES and last_parameter(" ".join(row_filter.conjuncts)) > MAX_VALUES:
-        row_filter = replace(row_filter, is_complete=False)  # see `residual_sql`
+        row_filter = replace(row_filter, is_complete=False)  # the fragments leave out conditions
     if context.wait == WaitPolicy.SKIP_LOCKED:  # only the shard of a row knows whether it is locked
         path = access_paths.table_path(table, row_filter)
         choice = Choice(path, path.prefixes(row_filter), 0.0, 0.0, 0.0, row_filter.limit)
@@ -175,7 +175,7 @@ def _index_plan(
     plan.gives_up = window is None
     plan.projection = row_filter.projection
     if row_filter.conjuncts and not path.is_exact:
-        plan.residual = residual_sql(table, [], RowFilter([], row_filter.conjuncts, row_filter.params), MAX_VALUES)
+        plan.residual = list(row_filter.conjuncts), list(row_filter.params)
     return plan
 
 

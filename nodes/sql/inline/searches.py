@@ -26,7 +26,7 @@ from math import prod
 from msgspec.structs import replace
 
 from nodes.sql import sizes
-from nodes.sql.binding import column_list, snapshot_of
+from nodes.sql.binding import column_list
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, read_fragments, scan_order
 from nodes.sql.gather.access_paths import AccessPath
@@ -35,6 +35,7 @@ from nodes.sql.gather.ordered_ranges import FirstRows, Window
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.row_filters import RowFilter, Tuples, shape_of
 from nodes.sql.gather.rows import Row
+from nodes.sql.gather.search_sql import SearchSql
 from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, fixed_values
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
@@ -43,14 +44,13 @@ from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.gathered import EqualityFilter, GatherPlan
 from nodes.sql.plans.inline import InlineSelect
 from nodes.sql.plans.pushdown import ShardSql
-from nodes.sql.pushdown.expressions import joined, last_parameter
+from nodes.sql.pushdown.expressions import last_parameter
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.requests import Value
 
 MAX_ROWS = 500  # a statement reads at most this many rows
 MAX_VALUES = 10_000  # one fragment returns at most this many values
-MAX_TEXTS = 8  # the SQL of a lookup depends on its number of keys, and it caches this many variants
 MAX_ROUNDS = 64  # a plan caches this many of the rounds that its runs have taken
 
 
@@ -60,18 +60,19 @@ class Lookup:
 
     def __init__(self, table: TableDef, depth: int, row_filter: RowFilter) -> None:
         self.table = table
-        self.order = list(row_filter.order)
         self.max_rows = min(MAX_ROWS, MAX_VALUES // len(table.columns))
         self.value_count = last_parameter(
             " ".join([*row_filter.conjuncts, *[equal[0][0] for equal in row_filter.equal]])
         )
-        self._conjuncts = list(row_filter.conjuncts)
-        self._lists = [compared for compared, _ in row_filter.equal]
         self._keyed = [table.columns[position].sql for position in table.primary_key[:depth]]
         self._stops_early = read_fragments.reads_first_keys(table, row_filter)
         self._is_index_range = not depth and read_fragments.reads_index_range(table, row_filter)
         self._is_scan = not (self._keyed or self._stops_early or read_fragments.has_key_range(table, row_filter))
-        self._texts: dict[tuple[int, ...], tuple[str, str, tuple[int, int]]] = {}
+        head = f"SELECT * FROM (SELECT {column_list(table)} FROM "
+        lists = [*[compared for compared, _ in row_filter.equal], self._keyed]
+        order = ", ".join([read_fragments.sort_key_sql(table, key) for key in row_filter.order])
+        tail = f") WHERE {sizes.byte_limit_sql(table.columns, MAX_RESULT_BYTES)}"
+        self._sql = SearchSql(table, head, row_filter.conjuncts, self.value_count, lists, order, True, tail)
 
     def fragments(
         self,
@@ -112,13 +113,8 @@ class Lookup:
             bool(self._keyed) and len(values) + len(keys) * len(self._keyed) < read_fragments.MAX_KEYS_ON_LOOP
         )
         keys = read_fragments.padded(context, keys)
-        shape = (len(keys), *lengths)
-        if shape not in self._texts:
-            if len(self._texts) >= MAX_TEXTS:
-                self._texts.clear()
-            self._texts[shape] = self._text(len(keys), lengths)
-        sql, snapshot_sql, condition = self._texts[shape]
-        params = values + [value for key in keys for value in key] + ([count, skipped] if self.order else [count])
+        sql, snapshot_sql, condition = self._sql.text((*lengths, len(keys)))
+        params = values + [value for key in keys for value in key] + [count, skipped]
         fragment = Fragment(context.statement, sql, params, [(table.id, table.version)], locks, False, snapshot_sql)
         fragment.condition = condition
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
@@ -128,26 +124,6 @@ class Lookup:
         if context.wait != WaitPolicy.WAIT:
             fragment.rows = RowLocks(context.mode, context.wait, 0)
         return fragment
-
-    def _text(self, key_count: int, lengths: list[int]) -> tuple[str, str, tuple[int, int]]:
-        """Returns a fragment's `sql`, `snapshot_sql` and `condition`."""
-        table = self.table
-        conjuncts = list(self._conjuncts)
-        count = self.value_count
-        for compared, length in zip([*self._lists, self._keyed], [*lengths, key_count], strict=True):
-            if compared:
-                conjuncts.append(read_fragments.one_of(compared, length, count))
-                count += length * len(compared)
-        where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
-        limit = f" LIMIT ?{count + 1}"
-        if self.order:
-            order = ", ".join([read_fragments.sort_key_sql(table, key) for key in self.order])
-            limit = f" ORDER BY {order}{limit} OFFSET ?{count + 2}"
-            count += 1
-        head = f"SELECT * FROM (SELECT {column_list(table)} FROM "
-        tail = f"{where}{limit}) WHERE {sizes.byte_limit_sql(table.columns, MAX_RESULT_BYTES)}"
-        start = len(head) + len(table.physical)
-        return head + table.physical + tail, head + snapshot_of(table, count + 2) + tail, (start, start + len(where))
 
 
 class PathReader:
