@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from tests.sim.lockstep import lockstep, roles_sql
-from tests.sim.sql_sessions import SimServer
+from tests.sim.sql_sessions import SimServer, SimSession
 
 SCHEMA = [
+    "CREATE TABLE hits (name text PRIMARY KEY, count int NOT NULL)",
+    "CREATE TABLE tags (id serial PRIMARY KEY, kind int, label varchar(9), uses int DEFAULT 1, UNIQUE (kind, label))",
     "CREATE TABLE docs (id int PRIMARY KEY, data jsonb, at timestamptz)",
     """INSERT INTO docs VALUES (1, '{"day": "today", "n": 4}', '2001-01-01Z')""",
     "CREATE VIEW old_docs AS SELECT * FROM docs WHERE at < now()",
     "CREATE DOMAIN year AS int CHECK ((VALUE <= extract(year FROM now())) IS TRUE)",
     roles_sql(),
-    "GRANT ALL ON docs, old_docs TO app",
+    "GRANT ALL ON hits, tags, tags_id_seq, docs, old_docs TO app",
 ]
 
 
@@ -25,6 +29,42 @@ SCHEMA = [
 def server() -> Iterator[SimServer]:
     with lockstep(*SCHEMA) as cluster:
         yield SimServer(cluster)
+
+
+def run_counted(session: SimSession, sql: str) -> tuple[list[Any], int]:
+    with patch.object(EvaluateGathered, "run", autospec=True, side_effect=EvaluateGathered.run) as run:
+        return session.run(sql), run.call_count
+
+
+def test_an_upsert_takes_one_run_with_or_without_conflicts(server: SimServer) -> None:
+    session = server.connect()
+    upsert = "INSERT INTO hits VALUES {} ON CONFLICT (name) DO UPDATE SET count = hits.count + 1 RETURNING *".format
+    assert run_counted(session, upsert("('a', 1)")) == ([["a", "1"], "INSERT 0 1"], 1)
+    assert run_counted(session, upsert("('a', 1)")) == ([["a", "2"], "INSERT 0 1"], 1)
+    assert run_counted(session, upsert("('b', 7), ('a', 7)")) == ([["b", "7"], ["a", "3"], "INSERT 0 2"], 1)
+    # Only PostgreSQL can compute this key, so a first run must show it.
+    assert run_counted(session, upsert("(chr(97), 1)")) == ([["a", "4"], "INSERT 0 1"], 2)
+
+
+def test_an_upsert_by_a_unique_index_takes_one_run(server: SimServer) -> None:
+    session = server.connect()
+    upsert = "INSERT INTO tags (kind, label) VALUES {} ON CONFLICT (kind, label) DO UPDATE SET uses = tags.uses + 1"
+    upsert += " RETURNING id, uses"
+    assert session.run(upsert.format("(1, 'x'), (NULL, 'x')")) == [["1", "1"], ["2", "1"], "INSERT 0 2"]
+    assert run_counted(session, upsert.format("(1, 'x'), (NULL, 'x')")) == ([["1", "2"], ["4", "1"], "INSERT 0 2"], 1)
+    assert session.run(upsert.format("(1, 'much too long')")) == ["22001"]
+
+
+def test_an_upsert_waits_for_a_new_row_with_its_key_and_then_updates_it(server: SimServer) -> None:
+    holder = server.connect()
+    waiter = server.connect()
+    holder.run("BEGIN; INSERT INTO hits VALUES ('held', 10)")
+    waiter.send("INSERT INTO hits VALUES ('held', 1) ON CONFLICT (name) DO UPDATE SET count = hits.count + 1")
+    server.cluster.run(100_000)
+    assert not waiter.has_answered
+    holder.run("COMMIT")
+    assert waiter.answers() == ["INSERT 0 1"]
+    assert waiter.run("SELECT count FROM hits WHERE name = 'held'")[0] == ["11"]
 
 
 @pytest.mark.parametrize(

@@ -372,7 +372,8 @@ def test_an_exclusion_waits_for_the_holder_of_its_key_despite_a_row_with_that_ke
         book = "INSERT INTO booking VALUES ({}, '[1,1]', '{}')".format
         stage.c.run(book(1, "[1,2]"))
         stage.a.run("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")  # only this level keeps the lock of that search
-        stage.a.run(f"{book(1, '[5,6]')} ON CONFLICT (id) DO UPDATE SET days = NULL WHERE false")
+        # The gateway cannot compute this id. So a first run inserts the row, and the key of its room is searched.
+        stage.a.run(f"{book('ascii(chr(1))', '[5,6]')} ON CONFLICT (id) DO UPDATE SET days = NULL WHERE false")
         assert stage.waits(stage.b, f"{book(2, '[5,6]')} ON CONFLICT DO NOTHING")
         assert stage.a.run(f"{book(3, '[5,6]')}; COMMIT") == ["INSERT 0 1", "COMMIT"]
         assert stage.b.answers() == ["INSERT 0 0"]

@@ -12,6 +12,8 @@ The rows are `in_memory`, `on_cached_tables` or `in_files` (row_set.py). executo
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
 from nodes.core.limits import is_overflow
@@ -25,16 +27,21 @@ from nodes.gateway.execution.row_set import GatheredRows, may_use_cache
 from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.shard_reads import Fetched, TablePages
 from nodes.gateway.execution.state import Execution
+from nodes.gateway.execution.statements import try_inline
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
+from nodes.sql.gather.conflicts import expected_reads
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH, FirstRows, after_skipping
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
+from nodes.sql.gather.scan_order import names_one_row
 from nodes.sql.gather.steps import ComputeValues, NewRows, RereadRows
 from nodes.sql.locks import LockMode
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.text import identifiers_in
+from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.effects import compacted
 
@@ -60,6 +67,14 @@ async def on_cached_tables(execution: Execution) -> GatherResult | None:
     return await rows.run_on_copies(PostgresRuns(execution, rows, execution.bound.is_explained).work)
 
 
+def _may_need_pages(plan: GatherPlan) -> bool:
+    """Returns whether a write can run page by page, over more than one row."""
+    if plan.paged_scan < 0:
+        return False
+    scan = plan.scans[plan.paged_scan]
+    return not names_one_row(plan.tables[scan.table].table, scan)
+
+
 class Gathering:
     """Reads a statement's rows, has PostgreSQL evaluate it on them, and writes its changes."""
 
@@ -77,7 +92,7 @@ class Gathering:
         try:
             if self._page is not None:
                 return await self._for_page(self._page, in_files=False)
-            if execution.plan.paged_scan < 0 or execution.bound.is_explained or not access.takes_locks:
+            if not _may_need_pages(execution.plan) or execution.bound.is_explained or not access.takes_locks:
                 outcome = await self._at_once()
                 self._tell_cache()
                 return outcome
@@ -293,12 +308,24 @@ class _Evaluation:
         execution = self._execution
         if first_rows is not None:
             self._needed = first_rows.wanted + first_rows.offset
+        await self._add_conflicting_rows()
         outcome: GatherResult = await evaluate(execution.reads, await self._task(), self._supply)
         if outcome.error is not None and execution.plan.skip_locked_scans and self._truncated_table() >= 0:
             raise _RetrySkipLocked(LIMIT_GROWTH)  # the cause may be that a subquery has found too few rows
         await self._runs.lock_marked(outcome)
         await self._runs.conclude(outcome)
         return outcome
+
+    async def _add_conflicting_rows(self) -> None:
+        """Reads the rows that ON CONFLICT may find, as far as the event loop can compute their keys."""
+        execution = self._execution
+        keys = execution.plan.inserted_keys
+        if keys is None or execution.bound.is_explained or self._rows.directory:
+            return
+        values = execution.gathered.values
+        plan_reads = partial(expected_reads, execution.context, execution.plan, keys, values)
+        if read_plans := try_inline(length_of(values), plan_reads):
+            await self._reader.add_missing(read_plans, set(), self._rows)
 
     async def _task(self) -> EvaluateGathered | EvaluateExternal:
         self._runs.work.seq_states = (await self._execution.sequence_ranges()).starts

@@ -749,6 +749,10 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
         filters_by_calls=bool(gathered.has_effects or gathered.sequences) and filters_by_calls(database, typed.query),
         ignores_session=ignores_session(gathered, nodes, loaded, database.names),
     )
+    if gathered.resolves_conflicts:
+        with suppress(Untranslatable):
+            keys = InlinePlanner(typed.query, gathered, database.entry_of, database.names).plan_inserted_keys()
+            gathered = replace(gathered, inserted_keys=keys)
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return plan, gathered
     if isinstance(plan.pushdown, SearchPlan) and finds_all_rows_by_filter(gathered):

@@ -24,7 +24,7 @@ from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKe
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import Tuples
-from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.gather.rows import Row, in_key_order, key_of
 from nodes.sql.gather.search_sql import one_of
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable
@@ -333,11 +333,13 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
 
     The engine refuses a duplicate by itself. So these are needed only for ON CONFLICT, or if different values can have
     the same key in an index, as with hashes. PostgreSQL must then compare the rows.
+
+    The keys are sorted, so that the gateway recognizes a read that it has made already (conflicts.py).
     """
     table = stored.table
     context = conflict_context(context, plan)
     if plan.resolves_conflicts and not table.has_hidden_key:
-        keys = [key_of(table, row) for row in changes[table.id].added]
+        keys = [key_of(table, row) for row in in_key_order(table, changes[table.id].added)]
         yield ReadPlan(context, table, read_fragments.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
@@ -352,7 +354,7 @@ def with_same_keys(context: ReadContext, table: TableDef, entries: TableDelta) -
     return ReadPlan(
         context,
         table,
-        read_fragments.by_keys(context, index, _unique_keys(entries)),
+        read_fragments.by_keys(context, index, sorted(_unique_keys(entries))),
         f"by index {index.local_name}",
         index,
     )

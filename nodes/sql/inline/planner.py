@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from nodes.sql import tree
 from nodes.sql.gather import indexes
 from nodes.sql.gather.planner import certain_draws, sequence_in
 from nodes.sql.inline.evaluation import scratch_table
-from nodes.sql.plans.gathered import GatherPlan, IndexedTable
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable, InsertedKeys
 from nodes.sql.plans.inline import MAX_INSERTED_ROWS, InlineChange, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.plans.pushdown import CLOCKS
 from nodes.sql.pushdown import planner as pushdown
@@ -28,6 +29,7 @@ from nodes.sql.values import types
 
 MAX_TABLES = 12
 MAX_CHARACTERS = 10_000  # SQLite cannot be interrupted while it prepares a text
+MAX_KEY_VALUES = 1_000  # of `InsertedKeys`; SQLite limits the columns of a result
 
 _JOIN_TYPES = {JoinType.JOIN_INNER: "JOIN", JoinType.JOIN_LEFT: "LEFT JOIN"}
 _ROW_CHANGING_CLAUSES = ("groupClause", "havingQual", "distinctClause", "sortClause", "limitCount", "limitOffset")
@@ -197,6 +199,49 @@ class InlinePlanner:
         if not is_values:
             self.draws_per_row = counts
         return insert
+
+    def plan_inserted_keys(self) -> InsertedKeys:
+        """Plans how to compute the unique keys of an INSERT of VALUES with ON CONFLICT, which PostgreSQL evaluates."""
+        query = self._query
+        conflict = query["onConflict"]
+        if not conflict or not pushdown.is_plain({**query, "onConflict": None}) or query["jointree"]["quals"]:
+            raise Untranslatable
+        sources = [query["rtable"][int(item["rtindex"]) - 1] for item in query["jointree"]["fromlist"] or ()]
+        if any(source["rtekind"] != RTEKind.RTE_VALUES for source in sources):
+            raise Untranslatable
+        target = query["rtable"][int(query["resultRelation"]) - 1]
+        at = self._position(target["relid"], [stored.table for stored in self._plan.tables])
+        stored = self._plan.tables[at]
+        table = stored.table
+        unique = {
+            position: indexes.detail_of(index)
+            for position, index in enumerate(stored.indexes)
+            if indexes.detail_of(index).is_unique and _is_plain(index)
+        }
+        indexed = {key.column for index in unique.values() for key in index.keys}
+        columns = sorted(indexed.union(() if table.has_hidden_key else table.primary_key))
+        value_lists = sources[0]["values_lists"] if sources else [[]]
+        if len(columns) * len(value_lists) > MAX_KEY_VALUES:
+            raise Untranslatable
+        known = [self._known_values(table, columns, values) for values in value_lists]
+        # The other keys take a round after the run. That pays only if conflicts are likely.
+        is_complete = all(len(row) == len(columns) for row in known)
+        if not any(known) or (not is_complete and conflict["action"] == OnConflictAction.ONCONFLICT_NOTHING):
+            raise Untranslatable
+        sql = ", ".join([row.get(column, "NULL") for row in known for column in columns])
+        return InsertedKeys(at, columns, list(unique), shard_sql(_short(sql)))
+
+    def _known_values(self, table: TableDef, columns: list[int], values: list[Node]) -> dict[int, str]:
+        """Returns the SQL for those `columns` of a new row that the engine can compute. `values` are as in `_row`."""
+        scope = Scope(self._names, None, len(self._plan.parameters))
+        scope.override = lambda node: scope.translate(values[int(node["varattno"]) - 1]) if node[""] == "VAR" else None
+        known = {}
+        for target in self._query["targetList"] or ():
+            column = table.visible[int(target["resno"]) - 1]
+            if column in columns and table.columns[column].type in types.NATIVE.values():
+                with suppress(Untranslatable):
+                    known[column] = scope.translate(target["expr"]).sql
+        return known
 
     def _unnested(self, source: Node) -> list[Node]:
         """Returns the arrays of a subquery that does nothing but unnest them."""

@@ -251,6 +251,19 @@ class ForeignKeyRef(msgspec.Struct, array_like=True, frozen=True):
         return self.key.detail
 
 
+class InsertedKeys(msgspec.Struct, array_like=True, frozen=True):
+    """Computes the unique keys of the rows that a statement with ON CONFLICT tries to insert (gather/conflicts.py).
+
+    `computed` lists the values of the `columns`, row after row, with NULL for those that only PostgreSQL can compute.
+    `table` is a position in `GatherPlan.tables`, and `indexes` has those of its unique indexes on these columns.
+    """
+
+    table: int
+    columns: list[int]
+    indexes: list[int]
+    computed: ShardSql
+
+
 MAX_COUNTED_ROWS = 50_000  # see `GatherPlan.sequences_for`
 
 
@@ -321,6 +334,7 @@ class GatherPlan(msgspec.Struct, array_like=True, dict=True, frozen=True):
     may_be_generic: bool = False  # see nodes/postgres/planning/generic_plans.py
     loaded_columns: dict[int, tuple[int, ...]] = {}
     ignores_session: bool = False  # see nodes/postgres/planning/session_use.py
+    inserted_keys: InsertedKeys | None = None
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
