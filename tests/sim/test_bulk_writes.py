@@ -199,6 +199,34 @@ def test_a_table_is_dropped_or_emptied_before_its_purge(sql: str) -> None:
         assert stage.rows("SELECT count(*) FROM big") == [[0]]
 
 
+def test_a_table_is_emptied_while_only_its_indexes_wait_for_their_purge() -> None:
+    with bulk() as stage:
+        before = stage.rows(CONTENTS)
+        stage.has_done(BACKFILL).call(TxnOp.ROLLBACK)
+        until(stage.simulation, lambda: not stage.locks_in_memory())
+        spared = stage.leaders()[-1]  # the other shards delete all their rows, and must take that back
+        table = spared.state.engine.table_named("big").id
+
+        def is_purged() -> bool:
+            left = [
+                (leader, id)
+                for leader in stage.leaders()
+                for id in leader.state.discarded
+                if id == table or leader is not spared
+            ]
+            for leader, id in left:
+                leader.leadership.participant.spiller.purger.purge(id)
+            return not left
+
+        until(stage.simulation, is_purged)
+        assert stage.discarded()
+        stage.has_done("TRUNCATE big").call(TxnOp.ROLLBACK)
+        assert stage.rows(CONTENTS) == before
+        assert stage.tries("TRUNCATE big") == []
+        assert stage.rows("INSERT INTO big VALUES (1, 7, 7) RETURNING id") == [[1]]
+        assert stage.rows(CONTENTS) == [[1, 7, 7]]
+
+
 def test_a_serializable_write_searches_a_table_before_its_purge() -> None:
     with bulk() as stage:
         stage.rows("CREATE TABLE plain (id INT PRIMARY KEY, n INT)")

@@ -24,12 +24,13 @@ from nodes.gateway.execution.ddl.vacating import vacate
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
-from nodes.gateway.execution.statements import decoded
+from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.postgres.ddl.changes import PlanDdl
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.ddl import truncation
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.locks import Lock
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
@@ -276,10 +277,7 @@ class SchemaChanger:
         access = self._access
         shards = self._gateway.host.shards.names
         measurements = [truncation.measurement(stored) for stored in plan.truncated]
-        try:
-            answers = await access.run(dict.fromkeys(shards, measurements), self.deadline)
-        except TooLarge:  # a table still has the rows of a large rollback
-            self.request.may_delete = False
+        if (answers := await self._try_on_all_rows(measurements)) is None:
             return False
         if not self._locked.issuperset(locks := [measurement.locks[0] for measurement in measurements]):
             await self._on_locked(locks)
@@ -302,10 +300,23 @@ class SchemaChanger:
         if deletions := [
             deletion for position in dict(sizes) for deletion in truncation.deletions(plan.truncated[position])
         ]:
-            await access.run(dict.fromkeys(shards, deletions), self.deadline)
+            if await self._try_on_all_rows(deletions) is None:
+                return False
             emptied = [id for deletion in deletions for id, _ in deletion.tables[:1]]
             self.deleted = {(shard, id) for shard in shards for id in emptied}
         return True
+
+    async def _try_on_all_rows(self, fragments: list[Fragment]) -> Rows | None:
+        """Runs a step of a TRUNCATE on all shards. Returns None if one refuses it, because a table or an index still
+        has the rows of a large rollback. The next plan then replaces the tables.
+        """
+        try:
+            return await self._access.run(dict.fromkeys(self._gateway.host.shards.names, fragments), self.deadline)
+        except TooLarge as error:
+            if error.info.sqlstate != TooLarge.sqlstate or self._access.has_ended:
+                raise
+        self.request.may_delete = False
+        return None
 
     async def _run_pending_checks(self, ids: set[int]) -> None:
         """Runs the deferred checks that involve the entries with these ids, because they rely on the old definitions.
