@@ -24,6 +24,7 @@ class ShardPair:
         table = draw_table(rng, "drawn", 1)
         self.rng = rng
         self.generator = SqlGenerator(rng, [table])
+        self.keys = ", ".join(table.keys)
         self.ts = 10
         (rows,) = self.generator.rows()
         self.shards = [SqlShard(table.sql, rows.sql) for _ in range(2)]
@@ -52,26 +53,35 @@ class ShardPair:
         keep = 0
         incarnation = 0
         saved = [0]
-        count = 2 * self.rng.randint(2, 12)
-        for number in range(2, count, 2):
-            fragments = [self.shards[0].fragment(statement.sql) for statement in self.generator.transaction()]
-            # This empty step discards what a savepoint has taken back.
-            (reply,) = self.send(step_of(txn, number - 1, keep=keep, incarnation=incarnation, saved=tuple(saved)))
-            keep, incarnation = number - 1, reply.incarnation
+        number = 1
+        for _ in range(1, self.rng.randint(2, 12)):
+            fragments = [self.shards[0].fragment(self.in_order(each.sql)) for each in self.generator.transaction()]
             if any(each.writes and each.locked_keys(self.shards[0].table_def.id) == [b""] for each in fragments):
+                # This empty step discards what a savepoint has taken back. Other steps do that themselves.
+                (reply,) = self.send(step_of(txn, number, keep=keep, incarnation=incarnation, saved=tuple(saved)))
+                keep, incarnation = number, reply.incarnation
+                number += 1
                 self.purge()
             (reply,) = self.send(
                 step_of(txn, number, *fragments, keep=keep, incarnation=incarnation, saved=tuple(saved))
             )
             keep = number if reply.error is None else keep
             incarnation = reply.incarnation
+            number += 1
             if self.rng.random() < 0.3:
                 saved.append(keep)
             elif self.rng.random() < 0.2:
                 del saved[self.rng.randint(1, len(saved)) :]
                 keep = saved[-1]
-        self.send(step_of(txn, count, keep=keep, incarnation=incarnation, finish=Finish.PREPARE))
+        self.send(step_of(txn, number, keep=keep, incarnation=incarnation, finish=Finish.PREPARE))
         self.end(txn, commit=self.rng.random() < 0.7)
+
+    def in_order(self, sql: str) -> str:
+        """Gives a query's rows an order. Otherwise those with discarded versions come last, from the history."""
+        if not sql.startswith("SELECT * ") or " ORDER BY " in sql:
+            return sql
+        query, keyword, lock = sql.partition(" FOR ")
+        return f"{query} ORDER BY {self.keys}{keyword}{lock}"
 
     def purge(self) -> None:
         """A shard refuses a write of a whole table until its purge is over. A gateway would write by keys instead."""
