@@ -102,6 +102,23 @@ def test_many_spills_are_discarded_by_several_entries(shard: SpillingShard, monk
     assert_undone(shard)
 
 
+def test_a_new_leader_discards_the_rest_of_the_spills(shard: SpillingShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spilling, "DISCARDED_SPILLS", 2)
+    shard.step(3, writes("DELETE FROM t2_1"))
+    shard.step(4, select(1))
+    shard.machine.step_down()
+    shard.append(encode(DiscardSpills(TXN, 2)))
+    shard.machine.flush()
+    successor = shard.successor()
+    assert (successor.machine.state.spills_of(TXN), successor.machine.state.discarded) == (2, {2: 2})
+    assert rows_at(successor.engine, 99) == BEFORE
+    successor.receive(execute(YOUNGER, select(1)))
+    assert successor.locks.is_waiting(YOUNGER)
+    assert successor.drain()[0] == DiscardSpills(TXN, 0)
+    assert successor.host.take_sent(Voted)[0].rows[0].rows == [[1, 100]]
+    assert_undone(successor)
+
+
 def test_a_step_that_is_not_kept_is_never_spilled(shard: SpillingShard) -> None:
     shard.step(3, inserts(5, 6, 7))
     assert shard.step(4, select(5), keep=2) == []
