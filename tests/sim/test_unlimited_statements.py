@@ -8,11 +8,14 @@ import pytest
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS
+from nodes.gateway.dispatch import retries
+from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.replicas import outages
 from nodes.replicas.outages import OUTAGE_MS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer
+from txstore.errors import Conflict
 from txstore.protocol import relay
 
 pytestmark = pytest.mark.slow
@@ -74,6 +77,20 @@ def test_a_lost_majority_ends_every_kind_of_wait() -> None:
         for session, sql in zip([holder, *sessions], ["COMMIT", *WAITERS, *others], strict=True):
             assert session.has_answered, sql
             assert session.answers()[-1][:2] in ("40", "08", "57"), sql
+
+
+@pytest.mark.parametrize(
+    ("timeout", "last_answer", "stored"), [("0", "40001", "0"), ("2s", "57014", "0"), ("1h", "UPDATE 1", "1")]
+)
+def test_a_timeout_replaces_the_limit_of_retries(timeout: str, last_answer: str, stored: str) -> None:
+    with lockstep(*SETUP, shards=1) as cluster, patch.object(retries, "MAX_RETRY_MS", 1_000):
+        server = SimServer(cluster)
+        session = server.connect(statement_timeout=timeout)
+        with patch.object(Transactions, "_commit_txn", side_effect=Conflict("it has lost", retryable=True)):
+            session.send(f"SELECT n FROM t WHERE id = 1; {ADD}")
+            server.idle(3 * SECOND)
+        assert session.answers()[-1] == last_answer
+        assert session.run("SELECT n FROM t WHERE id = 1")[0] == [stored]
 
 
 @pytest.mark.parametrize("loss", ["client", "gateway"])

@@ -28,10 +28,14 @@ _LASTING = (TooManyRequests, DiskFull)  # other work of the user must end first,
 
 
 class RetryPauses:
-    """Paces the tries of one request, which began at the tick `begun_at` and must end by the tick `deadline`."""
+    """Paces the tries of one request, which began at the tick `begun_at` and must end by the tick `deadline`.
 
-    def __init__(self, host: GatewayHost, begun_at: int, deadline: int) -> None:
+    Unless it `persists`, the tries also end MAX_RETRY_MS after the first pause.
+    """
+
+    def __init__(self, host: GatewayHost, begun_at: int, deadline: int, persists: bool = False) -> None:
         self.count = 0
+        self._persists = persists
         self._host = host
         self._begun_at = begun_at
         self._deadline = deadline
@@ -51,9 +55,9 @@ class RetryPauses:
         return self._host.is_overdue(self._begun_at, self._deadline + 1 - 2 * MAX_PAUSE_MS // TICK_MS)
 
     def pause(self) -> Future[None]:
-        """Returns the next pause. The first one also limits the tries to MAX_RETRY_MS from now on."""
+        """Returns the next pause."""
         host = self._host
-        if not self.count:
+        if not (self.count or self._persists):
             self._deadline = min(self._deadline, host.now + MAX_RETRY_MS // TICK_MS)
         longest_ms = min(FIRST_PAUSE_MS << min(self.count, 8), MAX_PAUSE_MS)
         self.count += 1

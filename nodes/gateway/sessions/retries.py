@@ -168,7 +168,8 @@ class AutoRetry:
         tasks = self._user.tasks
         timeout_ms = self._settings.statement_timeout_ms
         if (pauses := self._pauses) is None:
-            pauses = self._pauses = RetryPauses(transactions.requester.gateway.host, self._begun_at, NEVER)
+            host = transactions.requester.gateway.host
+            pauses = self._pauses = RetryPauses(host, self._begun_at, NEVER, persists=timeout_ms > 0)
             self._timeout_at = tasks.now() + timeout_ms / 1000
         if not (is_conflict and was_interactive and not pauses.is_late and self._rewind()):
             return False
