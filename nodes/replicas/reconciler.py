@@ -14,7 +14,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.balancer.orders import ORDERED
+from nodes.core.balancer.orders import is_urgent
 from nodes.core.membership import GroupMove, Members, next_step
 from nodes.messages import SplitRequest
 from nodes.replicas.interfaces import LocalNode, Replica
@@ -115,6 +115,4 @@ class Reconciler:
             group.hand_over(successors[attempts % len(successors)], self._is_ordered(group, move))
 
     def _is_ordered(self, group: Replica, move: GroupMove) -> bool:
-        """Returns whether an operator waits for the move: has ordered it, or the removal of one of the voters."""
-        leaving = self._placement.membership.leaving
-        return move.reason == ORDERED or any(node in leaving for node in group.configuration.members.voters)
+        return is_urgent(self._placement.membership, move, group.configuration.members.voters)

@@ -63,7 +63,29 @@ def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -
         settings = _settings(state.membership.settings, order)
         return replace(members, membership=replace(state.membership, settings=settings))
     move = _split(constraints, order) if isinstance(order, SplitShard) else _move(constraints, order)
-    return members if move is None else replace(members, membership=begin(state.membership, move, state.clock_ms))
+    membership = state.membership
+    membership = _adopted(membership, order) if move is None else begin(membership, move, state.clock_ms)
+    return replace(members, membership=membership)
+
+
+def _adopted(membership: ClusterMembership, order: SplitShard | MoveReplica) -> ClusterMembership:
+    """Marks the running move that does what the order asks for as ordered, because the balancer may have begun it."""
+    kind = GroupMoveKind.SPLIT if isinstance(order, SplitShard) else GroupMoveKind.MOVE
+    moves = [
+        replace(move, reason=ORDERED) if (move.group, move.kind) == (order.group, kind) else move
+        for move in membership.moves
+    ]
+    return replace(membership, moves=tuple(moves))
+
+
+def is_urgent(membership: ClusterMembership, move: GroupMove, voters: tuple[int, ...]) -> bool:
+    """Returns whether a running move of a group with these `voters` may abort the transactions that hold it up.
+
+    That is so if an operator has ordered it, or if the removal of a node or the rebuild of a replica waits for its end.
+    """
+    has_last_place = len(membership.moves) >= membership.settings.max_moves
+    delays_removal = any(has_last_place or node in voters for node in membership.leaving)
+    return move.reason == ORDERED or delays_removal or any(node in membership.dead for node in move.voters)
 
 
 def _refusal(message: str) -> BadRequest:

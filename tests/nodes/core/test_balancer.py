@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.balancer.orders import apply_order
+from nodes.core.balancer.orders import apply_order, is_urgent
 from nodes.core.balancer.planner import CANCELLED, GIVE_UP_MS, HAND_BACK_AFTER_MS, LEFT_ALONE_MS, advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
@@ -100,6 +100,9 @@ class Model:
     def deviation(self) -> float:
         sizes = [sum(each.used_bytes for each in self.live() if node in each.voters) for node in self.nodes]
         return max(abs(size * len(sizes) / sum(sizes) - 1) for size in sizes)
+
+    def urgent(self) -> list[bool]:
+        return [is_urgent(self.membership, move, self.groups[move.group].voters) for move in self.plan()]
 
     def obstacles(self) -> dict[str, str]:
         return {each.group: each.message for each in placement_view(self.state, {}).obstacles}
@@ -352,6 +355,39 @@ def test_a_split_that_waits_does_not_hold_up_the_rebuilding_of_a_dead_node() -> 
     dead = min(set(model.nodes) - set(model.groups["s1"].voters))
     model.add(dead, down_ms=DEAD_MS)
     assert [move.source for move in model.plan()] == [0, dead]
+
+
+def test_a_split_of_the_balancer_becomes_urgent_when_an_operator_orders_it_too() -> None:
+    model = Model()
+    model.configure(split_bytes=MIB)
+    model.change("s1", used_bytes=2 * MIB)
+    assert model.urgent() == [False]
+    model.order(SplitShard("s1"))
+    assert model.urgent() == [True]
+
+
+def test_a_split_becomes_urgent_when_a_removal_waits_for_its_place() -> None:
+    model = Model(nodes=5)
+    model.settle()
+    model.configure(max_moves=1, split_bytes=MIB)
+    model.change("s1", used_bytes=2 * MIB)
+    assert model.urgent() == [False]
+    model.order(MembershipCommand(MembershipAction.REMOVE, max(set(model.nodes) - set(model.groups["s1"].voters))))
+    assert [move.group for move in model.plan()] == ["s1"]
+    assert model.urgent() == [True]
+
+
+def test_a_handover_becomes_urgent_when_the_rebuild_of_its_group_waits_for_it() -> None:
+    model = Model()
+    for group in model.live():
+        model.change(group.name, load=9_000 if group.voters[0] == 2 else 0)
+    handover = model.plan()[0]
+    assert handover.kind == GroupMoveKind.LEADER
+    assert not model.urgent()[0]
+    model.add(4)
+    model.add(*set(handover.voters) - {handover.source, handover.target}, down_ms=DEAD_MS)
+    assert model.plan()[0] == handover
+    assert model.urgent()[0]
 
 
 def test_bursts_of_load_do_not_move_a_leader_away_and_back() -> None:

@@ -10,9 +10,9 @@ another pause follows later. A handover (a planned change of leader) loses only 
 it neither awaits nor holds the others.
 
 After trying for `drain_timeout_ms`, the leader makes longer pauses, which slow transactions do not outlast. It never
-aborts one for the balancer, because load alone must not. Only for an operator's order does it abort those that have
-proposed no prepare or commit yet, and not while one of them has spills or X on a whole table, because a schema change
-or a large transaction would lose much work.
+aborts one for the balancer, because load alone must not. Only for an operator or a repair (`orders.is_urgent`) does it
+abort those that have proposed no prepare or commit yet, and not while one of them has spills or X on a whole table,
+because a schema change or a large transaction would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
 a sequence, and accepts only reads at timestamps that are already closed.
