@@ -466,6 +466,19 @@ class LockTable:
                     victims.setdefault(holder, resource)
         return victims
 
+    def with_victims(self, is_woundable: Callable[[bytes], bool]) -> list[bytes]:
+        """Returns the waiters that are older than a woundable holder in their way, oldest first. It looks up the
+        holders once for each queue, and not for each waiter.
+        """
+        found: dict[bytes, bytes] = {}  # by priority
+        for resource, queues in self._queues.items():
+            for mode, queue in queues.items():
+                holders = [txn for txn in self._holders_against(resource, mode) if is_woundable(txn)]
+                if holders:
+                    youngest = max([self._priorities[txn] for txn in holders])
+                    found.update({waiter.priority: waiter.txn for waiter in queue if waiter.priority < youngest})
+        return [found[priority] for priority in sorted(found)]
+
     def is_waiting(self, txn: bytes) -> bool:
         return txn in self._waiters
 

@@ -105,7 +105,7 @@ class Participant:
         self._granted: deque[bytes] = deque()  # the transactions that have got their locks, and wait for `run`
         self._running = False
         self._orphan_pacer = ScanPacer()
-        self._wound_pacer = ScanPacer()
+        self._waiter_pacer = ScanPacer()
         self.on_wait: Callable[[], None] = lambda: None  # a step has begun to wait for a lock
         # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
         # prepares, asks the commit group, and is aborted.
@@ -300,9 +300,9 @@ class Participant:
         For a prepared one, asks its gateway to do so.
         """
         for victim, resource in self.locks.victims_of(txn).items():
-            active = self.active.get(victim)
-            if active is not None and not active.is_woundable:
+            if not self._is_woundable(victim):
                 continue
+            active = self.active.get(victim)
             if active is not None and active.state in ABORTABLE:
                 self._end(active, RefusalCause.WOUNDED, (txn, resource))
             elif active is not None and active.state == ActiveState.CONFIRMING:
@@ -310,6 +310,10 @@ class Participant:
             elif active is None and victim in self.state.prepared:
                 wound = Wound(victim, self.host.group, txn, *resource, self.active[txn].priority)
                 self.send(self.state.prepared[victim].gateway, wound)
+
+    def _is_woundable(self, txn: bytes) -> bool:
+        active = self.active.get(txn)
+        return active is None or active.is_woundable
 
     def wound_again(self, waiters: list[bytes]) -> None:
         """Repeats the wounds of the `waiters` that still wait. A Wound may have been lost, or its victim was not
@@ -630,9 +634,12 @@ class Participant:
         if self._orphan_pacer.is_due(len(self.active)):
             self.interactive.tick()
         self._enforce_deadlines(now)
-        if now % WOUND_AGAIN_TICKS == 0 and self._wound_pacer.is_due(self.locks.waiter_count):
-            self.wound_again(self.locks.waiting())
-            self._end_needless_waits()
+        if now % WOUND_AGAIN_TICKS == 0:
+            # Wounds break deadlocks, so a long queue must not delay them.
+            sees_all = self._waiter_pacer.is_due(self.locks.waiter_count)
+            self.wound_again(self.locks.waiting() if sees_all else self.locks.with_victims(self._is_woundable))
+            if sees_all:
+                self._end_needless_waits()
         self.run()
 
     def _enforce_deadlines(self, now: int) -> None:

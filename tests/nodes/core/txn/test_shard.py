@@ -264,6 +264,15 @@ def test_c15_a_prepared_transaction_is_not_aborted_by_its_shard_alone() -> None:
     assert [vote.txn for vote in shard.host.take_sent(Voted)] == [OLD]
 
 
+def test_c15_a_long_queue_delays_no_wound() -> None:
+    shard = prepared()
+    shard.receive(*[execute(new_id(100 + number), update(1, 1)) for number in range(40)])
+    shard.receive(execute(OLD, update(1, 1)))
+    shard.advance(8)
+    assert shard.locks.waiter_count == 41
+    assert shard.host.take_sent(Wound) == 3 * [WOUND]
+
+
 def test_c15_an_appended_prepare_is_not_wounded() -> None:
     """C15: the older transaction waits until the prepare is applied, and then wounds through the gateway."""
     shard = ShardReplica()
