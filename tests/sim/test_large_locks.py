@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -15,6 +16,7 @@ from nodes.core import locks
 from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.execution import access, gathering
 from nodes.gateway.execution.row_set import GatheredRows
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution import external
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep, roles_sql
@@ -162,6 +164,26 @@ def test_a_large_cascade_reaches_a_child_that_commits_while_it_waits(indexes: tu
             holder.run("COMMIT")
             assert stage.b.answers() == [["49"], "SELECT 1"]
         assert stage.b.run("SELECT count(*) FROM part") == [["10"], "SELECT 1"]
+
+
+@pytest.mark.long
+def test_a_restarted_cascade_under_repeatable_read_notices_a_newer_child() -> None:
+    """The second run has all its locks from the first, but its snapshot is older than these."""
+    refresh = access.TxnSnapshotAccess.refresh
+    restarts = [Restart(Reason.NOT_SHORT)]
+
+    def restart_once(*arguments: Any) -> Any:
+        if restarts:
+            raise restarts.pop()
+        return refresh(*arguments)
+
+    with staged(*CHILDREN) as stage, patch.object(external, "BATCH_ROWS", 1):
+        stage.b.run("ROLLBACK; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM big WHERE id = 1")
+        stage.c.run("INSERT INTO part VALUES (100, 2, 0)")
+        with patch.object(access.TxnSnapshotAccess, "refresh", restart_once):
+            sql = "WITH gone AS (DELETE FROM big WHERE id + 0 < 50 RETURNING 1) SELECT count(*) FROM gone"
+            assert stage.b.run(sql) == ["40001"]
+        assert not restarts
 
 
 @pytest.mark.long

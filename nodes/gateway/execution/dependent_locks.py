@@ -48,7 +48,8 @@ async def lock_dependent(reads: ShardReads, outcome: GatherResult, rows: Gathere
             is_outdated |= await meets_change(_lock(reads, read.parents or read, ts))
     if is_outdated:
         raise concurrent_update()
-    if child_tables and searches.has_gained_locks:
+    # The snapshot of REPEATABLE READ is also older than the locks of an earlier run.
+    if child_tables and (searches.has_gained_locks or searches.locking.repeatable_ts):
         await searches.refresh(SnapshotAccess(reads.statements.reads, reads.user), reads.deadline, child_tables)
 
 
