@@ -470,14 +470,14 @@ class LockTable:
         """Returns the waiters that are older than a woundable holder in their way, oldest first. It looks up the
         holders once for each queue, and not for each waiter.
         """
-        found: dict[bytes, bytes] = {}  # by priority
+        older: dict[bytes, bytes] = {}  # by priority
         for resource, queues in self._queues.items():
             for mode, queue in queues.items():
                 holders = [txn for txn in self._holders_against(resource, mode) if is_woundable(txn)]
                 if holders:
                     youngest = max([self._priorities[txn] for txn in holders])
-                    found.update({waiter.priority: waiter.txn for waiter in queue if waiter.priority < youngest})
-        return [found[priority] for priority in sorted(found)]
+                    older.update({waiter.priority: waiter.txn for waiter in queue if waiter.priority < youngest})
+        return [older[priority] for priority in sorted(older)]
 
     def is_waiting(self, txn: bytes) -> bool:
         return txn in self._waiters

@@ -9,18 +9,14 @@ Lower a budget when you have removed work. Do not inline functions to meet one. 
 
 from __future__ import annotations
 
-import sys
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
-from types import FrameType
-from typing import Any
 
 import pytest
 
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
 from tests.sim.sql_sessions import SimServer, SimSession
+from tests.support.calls import counting_calls
 from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 
 BY_KEY = "SELECT id, email, name FROM customers WHERE id = {0} LIMIT 21"
@@ -63,24 +59,6 @@ def session() -> Iterator[SimSession]:
         session = SimServer(cluster).connect()
         session.run(*[parse(text, name) for text, name in NAMES.items()], SYNC)
         yield session
-
-
-@contextmanager
-def counting_calls() -> Iterator[Counter[str]]:
-    """Counts by module."""
-    calls: Counter[str] = Counter()
-
-    def on_event(frame: FrameType, event: str, argument: Any) -> None:
-        if event == "call":
-            module = frame.f_globals.get("__name__", "")
-            if module.startswith(("nodes.", "txstore.")):
-                calls[module] += 1
-
-    sys.setprofile(on_event)
-    try:
-        yield calls
-    finally:
-        sys.setprofile(None)
 
 
 def run(session: SimSession, texts: list[str], row: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -15,8 +14,9 @@ from nodes.core.txn.messages import Execute, StepResponse
 from nodes.core.txn.participant import spilling, steps
 from nodes.core.txn.participant.lock_planning import image_locks, locks_to_acquire
 from tests.sim.env.timeline import MS
-from tests.sim.lockstep import LockstepCluster, lockstep, roles_sql
-from tests.sim.sql_sessions import SimServer, SimSession
+from tests.sim.lock_stage import Stage
+from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer
 from tests.support.tiers import long
 
 pytestmark = pytest.mark.slow
@@ -35,31 +35,6 @@ SCHEMA = (
     "GRANT CREATE ON SCHEMA public TO app",
 )
 ADD = "UPDATE t SET n = n + 1 WHERE id = {}".format
-
-
-class Stage:
-    """Has three sessions on different nodes. `a` and `b` are in transaction blocks, and `c` is not."""
-
-    def __init__(self, cluster: LockstepCluster) -> None:
-        self.cluster = cluster
-        self.a, self.b, self.c = [SimServer(cluster, node).connect() for node in (1, 2, 3)]
-        for session in (self.a, self.b):
-            session.run("BEGIN")
-
-    def waits(self, session: SimSession, sql: str) -> bool:
-        session.send(sql)
-        self.cluster.run(200 * MS)
-        return not session.has_answered
-
-    def at_once(self, session: SimSession, sql: str) -> list[Any]:
-        assert not self.waits(session, sql), sql
-        return session.answers()
-
-    def locked(self, table: str = "t") -> list[int]:
-        """Returns the ids of the rows that somebody has locked."""
-        *rows, _ = self.c.run(f"SELECT id FROM {table} ORDER BY id")
-        probes = {int(id): f"SELECT FROM {table} WHERE id = {id} FOR UPDATE NOWAIT" for (id,) in rows}
-        return [id for id, sql in probes.items() if self.c.run(sql) == ["55P03"]]
 
 
 @contextmanager

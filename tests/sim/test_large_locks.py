@@ -19,9 +19,9 @@ from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution import external
 from tests.sim.env.timeline import SECOND
+from tests.sim.lock_stage import Stage
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
-from tests.sim.test_kept_locks import Stage
 from tests.support.tiers import long
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from nodes.gateway.sessions.store import advisory_locks
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
-from tests.sim.test_call_budgets import counting_calls
+from tests.support.calls import counting_calls
 from tests.support.tiers import long
 from txstore.errors import TooManyRequests
 

@@ -9,7 +9,7 @@ import pytest
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS
 from nodes.gateway.dispatch import retries
-from nodes.gateway.sessions.store.transactions import Transactions
+from nodes.gateway.interactive import InteractiveTxn
 from nodes.replicas import outages
 from nodes.replicas.outages import OUTAGE_MS
 from tests.sim.env.timeline import MS, SECOND
@@ -83,10 +83,13 @@ def test_a_lost_majority_ends_every_kind_of_wait() -> None:
     ("timeout", "last_answer", "stored"), [("0", "40001", "0"), ("2s", "57014", "0"), ("1h", "UPDATE 1", "1")]
 )
 def test_a_timeout_replaces_the_limit_of_retries(timeout: str, last_answer: str, stored: str) -> None:
+    def lose(*arguments) -> None:
+        arguments[-1](Conflict("it has lost", retryable=True))
+
     with lockstep(*SETUP, shards=1) as cluster, patch.object(retries, "MAX_RETRY_MS", 1_000):
         server = SimServer(cluster)
         session = server.connect(statement_timeout=timeout)
-        with patch.object(Transactions, "_commit_txn", side_effect=Conflict("it has lost", retryable=True)):
+        with patch.object(InteractiveTxn, "commit", lose):
             session.send(f"SELECT n FROM t WHERE id = 1; {ADD}")
             server.idle(3 * SECOND)
         assert session.answers()[-1] == last_answer

@@ -48,8 +48,8 @@ from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.restarts import Reason, Restart
-from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.routines.checkpoints import ChangedSequence, Recording
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile, additions_of, with_additions

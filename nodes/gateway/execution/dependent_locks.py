@@ -23,7 +23,7 @@ from nodes.gateway.execution.row_marks import meets_change
 from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.postgres.client.temp_files import ReadTempFile
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.reads import ReadPlan
 
 
@@ -56,7 +56,7 @@ async def lock_dependent(reads: ShardReads, outcome: GatherResult, rows: Gathere
 async def _lock(reads: ShardReads, read: ReadPlan, ts: int) -> None:
     """Takes the locks of a read without running it, and has their rows compared with the snapshot `ts`."""
     step = {
-        shard: [replace(NO_OP, tables=each.tables, locks=each.locks, unchanged_since=ts) for each in fragments]
+        shard: [replace(NO_OP, tables=part.tables, locks=part.locks, unchanged_since=ts) for part in fragments]
         for shard, fragments in read.parts.items()
     }
     await reads.run(step)

@@ -79,7 +79,7 @@ from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
 from nodes.pgwire.errors import QUERY_CANCELED
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.fragments import ShardRows

@@ -30,8 +30,9 @@ from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import try_inline
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.client.temp_files import ReadTempFile
-from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.conflicts import expected_reads
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH, FirstRows, after_skipping
 from nodes.sql.gather.reads import ReadPlan

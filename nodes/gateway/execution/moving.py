@@ -8,7 +8,7 @@ from nodes.gateway.execution.row_set import MAX_GATHERED_BYTES
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan, too_many_rows
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.moving import ClearRows, DescribeRemoved, MoveRows
 from nodes.sql import sequences
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext

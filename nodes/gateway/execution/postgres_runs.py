@@ -17,7 +17,8 @@ from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.tasks import Future
 from nodes.postgres.client.temp_files import directory_of
-from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.interruptions import stopped_statement
 from txstore.errors import StoreError

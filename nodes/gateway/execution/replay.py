@@ -22,7 +22,7 @@ from nodes.gateway.execution.shard_reads import ShardReads, TableScan
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.postgres.client.temp_files import ReadTempFile
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.moving import ClearRows
 from nodes.postgres.routines.changed_rows import PlanChanges, SearchChanged, WriteChanges, other_object
 from nodes.postgres.routines.checkpoints import ChangedModes, ChangedSequence, ChangedTable, Recording, Step

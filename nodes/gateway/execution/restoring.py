@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.restoring import RestoreRows
 from txstore.protocol.requests import Result
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
+from itertools import chain
 from typing import NamedTuple
 
 import msgspec
@@ -20,7 +21,7 @@ from nodes.core.txn.messages import concurrent_update, is_concurrent_update
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.client.temp_files import ReadTempFile
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.indexes import key_columns
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.reads import ReadPlan
@@ -165,8 +166,9 @@ class RowMarks:
             reread = RereadRows(locking, table, packed, projections.get(position, ()))
             reread.steps = steps if position in self._already_locked and hold is _Hold.LASTING else []
             parts: FragmentsByShard = await reads.compute(reread)
-            for fragment in [each for part in parts.values() for each in part] if hold is _Hold.RELEASED else ():
-                fragment.rows = RowLocks(locking.mode, locking.wait, 0)  # a shard spares such a read no wait
+            if hold is _Hold.RELEASED:
+                for fragment in chain.from_iterable(parts.values()):
+                    fragment.rows = RowLocks(locking.mode, locking.wait, 0)  # a shard spares such a read no wait
             read_plans.append(ReadPlan(locking, table, parts, "by key"))
         for (position, packed, _), read_plan, locked in zip(
             wanted, read_plans, await reads.fetch(read_plans), strict=True

@@ -16,8 +16,9 @@ from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.table_cache import TableCopy
 from nodes.gateway.failures.errors import StalePlan
 from nodes.postgres.client.temp_files import WriteTempFile, directory_of
-from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.plans.gathered import TimeInput
 from txstore.errors import StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES

@@ -22,7 +22,7 @@ from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, RowBatch
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.union_searches import with_unions
 from nodes.gateway.failures.restarts import Reason, Restart
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather import scan_order
 from nodes.sql.gather.ordered_ranges import FirstRows, Window
 from nodes.sql.gather.planner import searches_index

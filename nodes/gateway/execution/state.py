@@ -17,7 +17,7 @@ from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import EarlierReads, ShardReads
 from nodes.postgres.client.temp_files import ReadTempFile
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.plans.bound import GatherStatement

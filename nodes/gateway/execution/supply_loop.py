@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.failures.errors import StalePlan
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.tasks import EvaluationTask
 from nodes.postgres.routines.discovery import CodeResult
 

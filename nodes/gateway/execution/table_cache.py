@@ -28,7 +28,8 @@ from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Task
-from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache, Unchanged
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.fragments import FeedPart, FeedScan, Fragment

@@ -9,7 +9,7 @@ import msgspec
 from nodes.gateway.execution.shard_reads import TableScan
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.undoing import Draws, FindRivals, Judgement, JudgeRows, UndoRows
 from nodes.sql.schema import SequenceState
 from nodes.sql.undo import CountRows, LocateChanged

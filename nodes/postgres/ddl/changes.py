@@ -37,7 +37,7 @@ from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadabl
 from nodes.postgres.ddl.time_input import with_time_input
 from nodes.postgres.ddl.way_back import NeedsOtherRole, with_logged_statements
 from nodes.postgres.execution.change_limits import encoded_steps
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.sequences import read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.planning import time_input

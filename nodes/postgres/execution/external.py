@@ -26,8 +26,9 @@ from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution import statement_setup
 from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import split_deltas
-from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
+from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation
 from nodes.postgres.execution.memory_tables import fill_again
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.program import Compare, PlainStatement, Program
 from nodes.postgres.execution.transaction import UNLOCKED, UNTOUCHED, RunTransaction
 from nodes.postgres.worker import with_database
@@ -207,8 +208,8 @@ class FileTables:
     def _without(self, at: int, by_ctid: dict[str, Row], where: str) -> list[Row]:
         """Returns these rows of a table, without those that are still at their ctids and meet the clause `where`."""
         name = self._plan.tables[at].table.sql_name
-        found = f"SELECT ctid, xmax FROM {name} WHERE ctid = ANY({_array(list(by_ctid))})"
-        query = f"SET LOCAL enable_seqscan = off; SELECT ctid FROM ({found}) AS found {where}"
+        remaining = f"SELECT ctid, xmax FROM {name} WHERE ctid = ANY({_array(list(by_ctid))})"
+        query = f"SET LOCAL enable_seqscan = off; SELECT ctid FROM ({remaining}) AS remaining {where}"
         excluded = {ctid for (ctid,) in self._connection.rows(query)}
         return [row for ctid, row in by_ctid.items() if ctid not in excluded]
 

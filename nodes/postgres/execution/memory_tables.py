@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,6 +24,7 @@ from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.execution import change_limits, statement_setup
 from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import as_changes
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.program import Compare, Program
 from nodes.postgres.execution.transaction import UNLOCKED, UNTOUCHED, RunTransaction
 from nodes.postgres.loader import report_damage
@@ -37,10 +37,6 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, TooLarge
 from txstore.protocol.quoting import quote, quote_literal
-
-if TYPE_CHECKING:
-    from nodes.postgres.execution.evaluation import GatherResult
-
 
 MAX_PIPELINED_BYTES = 1 << 20  # of the packed rows; escaping may multiply them
 MAX_LOADED_ENTRIES = 10_000  # of one table's indexes; more take longer than suspending those that are not needed

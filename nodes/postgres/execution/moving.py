@@ -20,7 +20,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import as_changes
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.restoring import is_computed, positions_of, with_plain_keys
 from nodes.postgres.execution.scratch_table import ScratchTable, is_stale
 from nodes.postgres.loader import FetchedRow

@@ -16,7 +16,7 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.execution.change_limits import encoded_steps
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.worker import with_database
 from nodes.sql import versions
 from nodes.sql.gather import indexes

@@ -34,7 +34,7 @@ _result_parser: Callable[[str], Callable[[str], Value]] = lru_cache(maxsize=256)
 
 
 class ResultTask(Protocol):
-    """A task with a result. `EvaluateGathered` explains these fields."""
+    """A task with a result. `GatherInput` explains these fields."""
 
     gathered: GatherStatement
     columns: tuple[Column, ...]

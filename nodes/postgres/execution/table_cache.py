@@ -26,7 +26,8 @@ from nodes.postgres.client.connection import CHUNK_ROWS, Result, drop_database, 
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
 from nodes.postgres.execution import statement_setup
-from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
+from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.program import Compare, PlainStatement, Program
 from nodes.postgres.execution.transaction import RunTransaction
 from nodes.postgres.session.context import leave_sql

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,6 +20,7 @@ from nodes.postgres.client.connection import (
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.execution import change_limits
 from nodes.postgres.execution.deltas import as_changes
+from nodes.postgres.execution.messages import GatherInput
 from nodes.postgres.execution.results import EncodedResult, ResultWriter
 from nodes.postgres.execution.sequences import sequences_query
 from nodes.postgres.session.context import enter_sql, leave_sql
@@ -36,10 +36,6 @@ from nodes.sql.plans.kinds import ExplainFormat
 from nodes.sql.schema import TableDef
 from nodes.sql.values import types
 from txstore.protocol.quoting import quote_literal
-
-if TYPE_CHECKING:
-    from nodes.postgres.execution.evaluation import EvaluateGathered
-
 
 UNTOUCHED = "WHERE xmax = '0' OR txstore_is_earlier_locker(xmax)"  # finds the rows that the run has not locked
 UNLOCKED = f"{UNTOUCHED} OR txstore_is_aborted_locker(xmax)"  # also finds those that it has released
@@ -65,7 +61,7 @@ class PreparedPlan:
 class RunTransaction:
     """The transaction in which a statement runs once. Methods name a table by its position in `plan.tables`."""
 
-    def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
+    def __init__(self, database: EmbeddedDatabase, work: GatherInput) -> None:
         self.database = database
         self.work = work
         self.plan = plan = work.gathered.plan

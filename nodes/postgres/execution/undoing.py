@@ -13,7 +13,7 @@ from nodes.core.engine import Evaluator
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import as_changes
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.scratch_table import Key, ScratchTable, all_checks, is_stale, unique_values
 from nodes.postgres.worker import with_database
 from nodes.sql import sequences, versions

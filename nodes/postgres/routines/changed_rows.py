@@ -17,7 +17,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import as_changes, split_deltas
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.moving import has_stable_texts, parse_texts
 from nodes.postgres.execution.scratch_table import ScratchTable, all_checks, is_stale
 from nodes.postgres.planning.creation import refuse_other_sessions

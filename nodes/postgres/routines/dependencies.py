@@ -16,7 +16,7 @@ from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.client.connection import FIRST_USER_ID, Result
 from nodes.postgres.client.sandbox import relations_in
 from nodes.postgres.execution.deltas import as_changes
-from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.postgres.execution.messages import GatherInput
 from nodes.postgres.planning import time_input
 from nodes.postgres.planning.analysis import refuse_physical
 from nodes.postgres.planning.creation import refuse_other_sessions
@@ -57,7 +57,7 @@ class Dependencies:
     def __init__(
         self,
         database: EmbeddedDatabase,
-        work: EvaluateGathered,
+        work: GatherInput,
         recorder: Recorder,
         outcome: CodeResult,
         code: list[TableDef],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.locking import TableLockRequest

@@ -23,7 +23,8 @@ from nodes.postgres.client.connection import Result, missing_function, texts
 from nodes.postgres.client.prepared import Command, commands_of
 from nodes.postgres.client.routine_plans import forgetting
 from nodes.postgres.client.sandbox import Sandbox, relations_in
-from nodes.postgres.execution.evaluation import Evaluation, GatherResult, Tables
+from nodes.postgres.execution.evaluation import Evaluation, Tables
+from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.program import Compare
 from nodes.postgres.execution.results import EncodedResult
 from nodes.postgres.execution.sequences import read_sequences

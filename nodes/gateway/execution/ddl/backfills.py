@@ -21,7 +21,7 @@ from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.errors import table_changed
 from nodes.postgres.ddl.changes import BackfillPage
-from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import DdlRequest
 from nodes.sql.gather import reads
