@@ -156,6 +156,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_clock_time",
         "txstore_cluster_rows",
         "txstore_figures",
+        "txstore_forget_plans",
         "txstore_lend_role",
         "txstore_listen",
         "txstore_log_ddl",
@@ -165,6 +166,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_read_clock",
         "txstore_set_config",
         "txstore_switch_in_code",
+        "txstore_used_sequences",
     }
     assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8, float8, regrole}'") == set()
     is_ours_and_text = "oid >= 12000 AND pronamespace = 11 AND probin IS NULL AND prosqlbody IS NULL AND prokind <> 'a'"
