@@ -635,17 +635,15 @@ class Executor:
         return results
 
     async def run_direct(self, states: list[RunState]) -> Results:
-        """Runs direct statements in one round, and merges their rows. It tells the table cache of a single SELECT."""
-        rows = await self._access.run(parts_of(states), self._deadline)
-        if len(states) == 1 and self._access.can_restart:
-            self._gateway.table_cache.record_pushdown(states[0].bound, rows, self._user)
+        """Runs direct statements in one round, and merges their rows."""
+        rows = await self._run_fragments(states)
         results = merge_on_loop(states, rows)
         return results or await self._gateway.statements.merge_in_worker(states, rows, self._user, self._deadline)
 
-    async def _rows_to_explain(self, states: list[RunState]) -> Rows:
-        """Runs the fragments of one EXPLAIN. The table cache counts that like the statement itself."""
+    async def _run_fragments(self, states: list[RunState]) -> Rows:
+        """Returns the shards' rows. It tells the table cache of a single SELECT, also of one that is explained."""
         rows = await self._access.run(parts_of(states), self._deadline)
-        if self._access.can_restart:
+        if len(states) == 1 and self._access.can_restart:
             self._gateway.table_cache.record_pushdown(states[0].bound, rows, self._user)
         return rows
 
@@ -691,7 +689,7 @@ class Executor:
         state.rows_by_table = None  # the shards run it, so all rows are of its only table
         state.matches_by_table = None
         if bound.is_explained:
-            return [await explain.direct(self._gateway, reads, state, self._rows_to_explain)]
+            return [await explain.direct(self._gateway, reads, state, self._run_fragments)]
         return await self.run_direct([state]) if bound.fragments else [Result()]
 
     async def _gathered(

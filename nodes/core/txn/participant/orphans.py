@@ -22,6 +22,5 @@ def is_orphan(host: Host, gateway: int, unanswered_ticks: int, patience_ticks: i
     if unanswered_ticks < patience_ticks:
         return False
     silence_ticks = max(patience_ticks, host.constants.election_timeout_ms // TICK_MS)
-    return unanswered_ticks >= max(MAX_UNANSWERED_TICKS, silence_ticks) or not host.has_heard_from(
-        gateway, silence_ticks
-    )
+    is_cut_off = unanswered_ticks >= max(MAX_UNANSWERED_TICKS, silence_ticks)
+    return is_cut_off or not host.has_heard_from(gateway, silence_ticks)
