@@ -64,7 +64,7 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
     """Returns the statements that give the statistics views their rows (setup/63-statistics.sql).
 
     The rows are those that the session's role may see. A user's code and a materialized view may run as another role,
-    so such a statement gets none.
+    so such a statement gets none. The others also leave the waits of pg_sleep to the gateway (setup/61-clock.sql).
     """
     if not plan.has_effects or plan.runs_code or plan.context.refilled:
         return []
@@ -72,7 +72,7 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
     for name in (RowSet.SIZES, RowSet.TABLES):
         for number, part in _parts_of((sets or {}).get(name, "{}")).items():
             settings.append(f"SET LOCAL txstore.part_{name}_{number} = {quote_literal(part)}")
-    return ["SET LOCAL txstore.may_read_rows = on", *settings]
+    return ["SET LOCAL txstore.may_read_rows = on", "SET LOCAL txstore.slept_s = 0", *settings]
 
 
 def _parts_of(figures: str) -> dict[int, str]:
@@ -164,8 +164,8 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
                 f"a change of {effect.name} within a statement that writes or skips rows: use SET before it"
             )
         unlocks_later = unlocks_later or (effect.kind == EffectKind.UNLOCK and effect.name != "")
-        # As in PostgreSQL, no exception undoes a sleep, or the calls on a session's advisory locks.
-        if not is_undone or effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK, EffectKind.SLEEP):
+        # As in PostgreSQL, no exception undoes the calls on a session's advisory locks.
+        if not is_undone or effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             surviving.append(effect)
     surviving = effects.compacted(reversed(surviving))
     if (

@@ -16,7 +16,6 @@ DECLARE shown text; BEGIN
         shown := txstore_real_set_config('session_preload_libraries', random_key::text, true)
             || txstore_real_set_config('txstore.has_random_key', 'on', true)
             || txstore_real_set_config('txstore.clock_readings', clock_readings, true)
-            || txstore_real_set_config('txstore.sleep_scans', txstore_sleep_scans()::text, true)
             || txstore_real_set_config('txstore.clock_scans', pg_stat_get_xact_numscans('txstore_clock'::regclass)::text, true);
     END IF;
     DISCARD SEQUENCES;

@@ -153,7 +153,6 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "pg_sleep",
         "txstore_ask_session",
         "txstore_checkpoint",
-        "txstore_clock_time",
         "txstore_cluster_rows",
         "txstore_figures",
         "txstore_forget_plans",

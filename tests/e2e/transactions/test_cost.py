@@ -135,7 +135,7 @@ def test_a_node_uses_batch_scheduling_except_beside_long_statements(local_cluste
         return {os.sched_getscheduler(thread.id) for node in nodes for thread in node.threads()}
 
     with local_cluster.client() as client, ThreadPoolExecutor(1) as pool:
-        sleeping = pool.submit(client.execute, f"DO $$ BEGIN PERFORM txstore_real_pg_sleep({2 * LONG_SLEEP_S}); END $$")
+        sleeping = pool.submit(client.execute, f"DO $$ BEGIN PERFORM pg_sleep({2 * LONG_SLEEP_S}); END $$")
         eventually(lambda: os.SCHED_OTHER in policies())
         sleeping.result()
     eventually(lambda: policies() == {os.SCHED_BATCH})
