@@ -57,6 +57,7 @@ TRANSIENT_ERRNOS = (
 """These errors mean a full or unwritable disk, or a lack of descriptors or memory. The same call succeeds once the
 cause is fixed, so the process can keep running."""
 UNDEFINED_TABLE = "42P01"  # a sqlstate
+UNIQUE_VIOLATION = "23505"  # likewise
 LOCK_TIMED_OUT = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
 IS_STATEMENT_TIMEOUT = "is_statement_timeout"  # a key of `ErrorInfo.detail`; a cancel has the same sqlstate, 57014
 

@@ -15,7 +15,14 @@ from typing import Any
 from monitoring.checks.rules import CanaryResult
 from monitoring.checks.states import HealthState
 from txstore.client import Cluster
-from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
+from txstore.errors import (
+    UNDEFINED_TABLE,
+    UNIQUE_VIOLATION,
+    ConstraintViolation,
+    ExpectationFailed,
+    OutcomeUnknown,
+    StoreError,
+)
 from txstore.protocol.requests import Reply, Request, Statement, TxnState
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 
@@ -101,10 +108,10 @@ class Canary:
 
     def _create_table(self) -> None:
         """Creates the table and its rows, unless another canary already has."""
-        # Each step names the error that means it was done before. 23505 is unique_violation.
+        # Each step names the error that means it was done before.
         for sql, params, error_class, sqlstate in (
             (CREATE_CANARY, [], StoreError, TABLE_EXISTS),
-            (INSERT_ROWS, self._rows, ConstraintViolation, "23505"),
+            (INSERT_ROWS, self._rows, ConstraintViolation, UNIQUE_VIOLATION),
         ):
             self._ends_at = time.monotonic() + BUDGET_S
             try:

@@ -29,7 +29,7 @@ from uuid import uuid4
 
 from txstore.atomic.databases import name_of
 from txstore.client import Cluster
-from txstore.errors import ConstraintViolation, NotFound, StoreError, Unavailable
+from txstore.errors import UNIQUE_VIOLATION, ConstraintViolation, NotFound, StoreError, Unavailable
 from txstore.protocol import library_sql
 from txstore.protocol.applications import decision_owner, decision_prefix
 from txstore.protocol.requests import TxnState
@@ -190,7 +190,7 @@ def record_abort(cluster: Cluster, row: DecisionKey, alias: str) -> None:
     try:
         cluster.execute_many([(library_sql.decision_insert(1), [*row, ABORT_MARKER, name_of(alias), now(), NEVER])])
     except ConstraintViolation as error:
-        if error.info.sqlstate != "23505":  # a duplicate key: a decision or another abort record was first
+        if error.info.sqlstate != UNIQUE_VIOLATION:  # a decision or another abort record was first
             raise
 
 

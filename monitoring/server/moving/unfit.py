@@ -16,13 +16,13 @@ import msgspec
 
 from monitoring.server.moving.changes import Change, Row, Table
 from monitoring.server.moving.errors import is_transient
-from txstore.errors import StoreError, TooLarge
+from txstore.errors import UNIQUE_VIOLATION, StoreError, TooLarge
 from txstore.protocol.quoting import quote_literal
 
 MAX_ROWS = 100  # of one table; finding each takes several requests, and each commit of the mover saves them all
 SHOWN_CHARACTERS = 64  # of one value, as in PostgreSQL's messages
 SHOWN_COLUMNS = 12
-_CONFLICTS = ("23505", "23P01")  # the SQLSTATEs of unique and of exclusion constraints
+_CONFLICTS = (UNIQUE_VIOLATION, "23P01")  # the SQLSTATEs of unique and of exclusion constraints
 # These are the SQLSTATE classes of unsupported features, bad data, constraints, limits and raised exceptions.
 _ROW_ERRORS = ("0A", "22", "23", "54", "P0")
 

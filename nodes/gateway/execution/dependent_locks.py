@@ -14,7 +14,6 @@ Otherwise READ COMMITTED runs the statement again. It then has all these locks f
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from nodes.core.txn.messages import concurrent_update
@@ -22,7 +21,6 @@ from nodes.gateway.execution.access import NO_OP, SnapshotAccess
 from nodes.gateway.execution.row_marks import meets_change
 from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.execution.shard_reads import ShardReads
-from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.reads import ReadPlan
 
@@ -39,7 +37,7 @@ async def lock_dependent(reads: ShardReads, outcome: GatherResult, rows: Gathere
     child_tables: set[int] = set()
     is_outdated = False
     for name in ["", *outcome.change_files]:
-        part = msgspec.msgpack.decode(await reads.compute(ReadTempFile(name)), type=GatherResult) if name else outcome
+        part = await reads.read_file(name, GatherResult) if name else outcome
         for read in part.dependent_reads:
             if rows.position_of(read.table.id) not in rows.whole:
                 continue

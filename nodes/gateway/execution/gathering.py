@@ -29,7 +29,6 @@ from nodes.gateway.execution.shard_reads import Fetched, TablePages
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import try_inline
 from nodes.gateway.execution.supply_loop import evaluate
-from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
 from nodes.postgres.execution.messages import GatherResult
@@ -400,7 +399,7 @@ class _Evaluation:
             plans = [read_plan for _, read_plan in outcome.locked.values()]
             has_all = await self._lock_all(plans, [offered[position] for position in outcome.locked], counts)
         for name in outcome.locked_files:
-            chosen = msgspec.msgpack.decode(await execution.reads.compute(ReadTempFile(name)), type=ChosenRows)
+            chosen = await execution.reads.read_file(name, ChosenRows)
             # Such a table was read under locks (`ScanReader.read_whole`).
             if self._rows.position_of(chosen.read.table.id) in self._rows.whole:
                 continue

@@ -39,7 +39,14 @@ from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, SequenceState
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
-from txstore.errors import ConstraintViolation, LockNotAvailable, SnapshotTooOld, StoreError, internal_error
+from txstore.errors import (
+    UNIQUE_VIOLATION,
+    ConstraintViolation,
+    LockNotAvailable,
+    SnapshotTooOld,
+    StoreError,
+    internal_error,
+)
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import Result, Results
 
@@ -47,7 +54,6 @@ SAVEPOINT = "inline plan".ljust(64)  # no client can use so long a name
 # A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
 MAX_FALLBACKS = 3
 RETRY_EVERY = 16
-UNIQUE_VIOLATION = "23505"
 # After an error in one of these classes of SQLSTATEs, PostgreSQL evaluates the statement: no data (a guard's
 # `expect_rows`), not supported, bad data, a violated constraint, lack of resources, and an exceeded limit.
 VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
@@ -114,8 +120,7 @@ async def _insert(execution: Execution, access: LockingAccess, plan: InlineInser
     if gathered.plan.sequences:
         source = gateway.sequences.source_for(access)
         drawn = await _draw(source, context, gathered, reads.deadline, gathered.lock_timeout_ms)
-        execution.state.amend(drawn=drawn)
-        execution.amend(drawn=drawn)
+        execution.amend_for_restarts(drawn=drawn)
         gathered = execution.gathered
     execution.state.effects = _drawn_values(gathered)
     for skips_conflicts in (False, True):

@@ -41,11 +41,10 @@ from nodes.sql.plans.inline import InlineInsert, InlineUpdate
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.plans.pushdown import Aggregation
 from nodes.sql.run_state import RunState
-from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
+from txstore.errors import UNIQUE_VIOLATION, BadRequest, Conflict, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation, Results
 
 MAX_SNAPSHOTS = 16  # after this many outdated ones a statement locks its ranges, so that it cannot starve
-_UNIQUE_VIOLATION = "23505"
 _SAVEPOINT = "snapshot".ljust(64)  # no client can use so long a name
 _KEYS_SAVEPOINT = "keys".ljust(64)
 
@@ -250,7 +249,7 @@ class SnapshotSearch:
         else:
             await self._refresh(searches, has_missed_conflict=False)
             return result
-        await self._refresh(searches, searches.has_sought_conflicts and failure.info.sqlstate == _UNIQUE_VIOLATION)
+        await self._refresh(searches, searches.has_sought_conflicts and failure.info.sqlstate == UNIQUE_VIOLATION)
         raise failure
 
     async def _refresh(self, searches: TxnSnapshotAccess, has_missed_conflict: bool) -> None:

@@ -21,7 +21,6 @@ from nodes.gateway.execution.moving import find_rows
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.execution.moving import ClearRows
 from nodes.postgres.routines.changed_rows import PlanChanges, SearchChanged, WriteChanges, other_object
@@ -240,7 +239,7 @@ class Replayer:
             checks += outcome.checks
             insertions += outcome.change_files
         for file in insertions:
-            await reads.write(msgspec.msgpack.decode(await reads.compute(ReadTempFile(file)), type=GatherResult).steps)
+            await reads.write((await reads.read_file(file, GatherResult)).steps)
         return checks
 
     async def _set_sequence(self, changed: ChangedSequence) -> None:

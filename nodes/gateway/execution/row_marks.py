@@ -20,7 +20,6 @@ import msgspec
 from nodes.core.txn.messages import concurrent_update, is_concurrent_update
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
-from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.indexes import key_columns
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
@@ -135,7 +134,7 @@ class RowMarks:
             await self._lock_rows(plan, context, wanted, {}, outcome.steps)
         is_outdated = False
         for name in outcome.touched_files:
-            part = msgspec.msgpack.decode(await reads.compute(ReadTempFile(name)), type=GatherResult)
+            part = await reads.read_file(name, GatherResult)
             locking = self._lock_rows(plan, context, self._touched_in(part), plan.projections, [])
             is_outdated |= await meets_change(locking)
         if is_outdated:

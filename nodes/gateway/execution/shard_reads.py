@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,6 +30,7 @@ from nodes.gateway.execution.access import (
 from nodes.gateway.execution.read_log import ReadLog
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.gateway.failures.errors import table_changed
+from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather import read_fragments, rows
@@ -57,6 +58,7 @@ SCAN_BYTES = 4 << 20  # the size at which its later pages aim
 MAX_KEPT_BYTES = 256 << 10  # of a statement's `EarlierReads`
 OUT_OF_MEMORY = "53200"  # an SQLSTATE
 
+T = TypeVar("T")
 _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
 
 
@@ -221,6 +223,10 @@ class ShardReads:
     async def compute(self, work: Any) -> Any:
         """Runs work for this statement, on the event loop or in a worker (see `StatementProcessor.compute`)."""
         return await self.statements.compute(work, self.user, self.deadline)
+
+    async def read_file(self, name: str, kind: type[T]) -> T:
+        """Returns the message that a worker has left in a temporary file."""
+        return msgspec.msgpack.decode(await self.compute(ReadTempFile(name)), type=kind)
 
     def rely_on(self, entries: Sequence[tuple[int, int]]) -> None:
         """Has the next round check these (id, version) pairs too."""

@@ -16,7 +16,6 @@ from nodes.gateway.execution.row_marks import RowMarks
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import EarlierReads, ShardReads
-from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.read_context import ReadContext
@@ -106,19 +105,22 @@ class Execution:
         """Sends the steps that write an evaluation's changes, also from temporary files, and keeps their checks."""
         self.checks += await self.reads.write(outcome.steps, outcome.checks)
         for name in outcome.change_files:
-            content: bytes = await self.reads.compute(ReadTempFile(name))
-            await self.write(msgspec.msgpack.decode(content, type=GatherResult))
+            await self.write(await self.reads.read_file(name, GatherResult))
 
     def amend(self, **changes: Any) -> None:
         """Changes these fields of `gathered` for the rest of this execution."""
         self.gathered = msgspec.structs.replace(self.gathered, **changes)
 
+    def amend_for_restarts(self, **changes: Any) -> None:
+        """Changes these fields for this execution, and for all later ones of the statement."""
+        self.amend(**changes)
+        self.state.amend(**changes)
+
     def fix_seed(self, fresh: bytes) -> None:
         """Fills in the empty parts of the statement's random seed. A restart then gets the same random values."""
         seed = self.gathered.random_seed.completed(fresh.hex())
         if seed != self.gathered.random_seed:
-            self.amend(random_seed=seed)
-            self.state.amend(random_seed=seed)
+            self.amend_for_restarts(random_seed=seed)
 
     def allow_files(self) -> None:
         """Prepares for runs that may use temporary files.

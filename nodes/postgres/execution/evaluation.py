@@ -73,7 +73,7 @@ class EvaluateGathered(GatherInput, tag="gathered"):
 
 
 class Tables(Protocol):
-    """Where the rows of an evaluation are. Methods name a table by its position in `plan.tables`."""
+    """Holds the rows of an evaluation. Methods name a table by its position in `plan.tables`."""
 
     chunk_rows: int  # libpq holds this many rows of the result
 
@@ -187,7 +187,7 @@ class Evaluation:
         txn.is_repeated = prepared.runs > 0
         prepared.runs += 1
         txn.enter = prepared.enter if prepared.enter is not None and self._fits_pipeline() else None
-        if txn.enter is None:
+        if not txn.is_pipeline:
             tables = [stored.table for stored in self._plan.tables]
             database.vacuum.count_dead_entries(sum(map(loader.changes_catalog, tables)))
             if txn.is_repeated and self._program.may_read_catalogs():  # code may have run since the entries were loaded
@@ -245,7 +245,7 @@ class Evaluation:
         if txn.reads_back:
             txn.leave()
         tables.read_back(outcome)
-        if txn.enter is not None and plan.sequences and txn.has_left:
+        if txn.is_pipeline and plan.sequences and txn.has_left:
             outcome.seq_states = read_sequences(self._database, txn.sequences)
         if txn.written:
             self._program.add_changes(partial(tables.add_changes, outcome))

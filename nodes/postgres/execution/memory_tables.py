@@ -83,7 +83,7 @@ class MemoryTables:
         txn.has_left = False
         txn.statement = None
         entries = self._database.entries
-        if txn.enter is not None or not (
+        if txn.is_pipeline or not (
             self._with_costly_indexes()
             or any(routines.is_checked_by_routine(entries, stored.table) for stored in self._plan.tables)
         ):

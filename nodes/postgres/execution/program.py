@@ -6,9 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from nodes.postgres.client.connection import (
-    Result,
-)
+from nodes.postgres.client.connection import Result
 from nodes.postgres.client.prepared import Command, commands_of
 from nodes.postgres.execution.results import EncodedResult
 from nodes.postgres.execution.transaction import RunTransaction
@@ -26,7 +24,7 @@ type Compare = Callable[[IndexedTable, list[Row], Result, Result, bytes], Deltas
 
 
 class Program(Protocol):
-    """What runs on the tables of an evaluation. The methods are in the order in which a run needs them."""
+    """A statement or code that runs on an evaluation's tables. A run needs its methods in this order."""
 
     def referenced(self) -> list[TableDef]:
         """Returns the entries that it may name, besides those of its plan."""
@@ -94,7 +92,7 @@ class PlainStatement:
 
     def first_commands(self) -> Sequence[Command]:
         txn = self._txn
-        if txn.enter is None:
+        if not txn.is_pipeline:
             return commands_of(txn.begin_sql())
         if txn.prepared.first_commands is None:
             txn.prepared.first_commands = commands_of(txn.begin_sql())

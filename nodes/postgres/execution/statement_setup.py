@@ -48,8 +48,8 @@ def commands(txn: RunTransaction, program: Program, has_large_tables: bool = Fal
     """
     plan = txn.plan
     work = txn.work
-    is_custom = txn.enter is not None and not plan.runs_code and (has_large_tables or not _may_use_generic_plan(txn))
-    if plan.ignores_session and txn.enter is not None and not plan.runs_code:
+    is_custom = txn.is_pipeline and not plan.runs_code and (has_large_tables or not _may_use_generic_plan(txn))
+    if plan.ignores_session and txn.is_pipeline and not plan.runs_code:
         return [_PLAN_FOR_VALUES] if is_custom else []
     session = effects.session_after(work.gathered.session, work.earlier_effects, txn.database.entries)
     now_us = work.gathered.values[-1]  # the transaction's time follows the parameters

@@ -14,9 +14,7 @@ import msgspec
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import time_parameter
-from nodes.postgres.client.connection import (
-    Result,
-)
+from nodes.postgres.client.connection import Result
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.execution import change_limits
 from nodes.postgres.execution.deltas import as_changes
@@ -77,6 +75,11 @@ class RunTransaction:
         self.may_release_locks = False  # its code has an EXCEPTION block
         self.has_left = False  # it has left the client's context for good
         self.before: list[Result] = []  # the rows of the written tables before the statement, if they are in memory
+
+    @property
+    def is_pipeline(self) -> bool:
+        """Says whether this run sends prepared statements in a pipeline, and not scripts."""
+        return self.enter is not None
 
     @cached_property
     def identifiers(self) -> set[str]:
@@ -174,7 +177,7 @@ class RunTransaction:
     def run_own(self, commands: Sequence[Command]) -> list[Result]:
         """Runs our own commands, or reads their results if they were sent ahead. Returns those that have columns."""
         connection = self.database.connection
-        return connection.run(script_of(commands)) if self.enter is None else connection.fetch(commands)
+        return connection.fetch(commands) if self.is_pipeline else connection.run(script_of(commands))
 
     def queries_of(self, tables: list[int], where: str = "") -> list[Command]:
         """Returns the queries for the rows of these tables that match `where`."""

@@ -457,12 +457,12 @@ class CodeRun:
         commands = [Command(f"ROLLBACK TO {SAVEPOINT}")] if has_failed else []
         commands.append(_set_local(dict.fromkeys(reversed(self._settings))))
         commands += commands_of(leave_sql(self._database, self._plan.times))
-        if self._txn.enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
+        if not self._txn.is_pipeline:  # reading the tables may run routines, which the sandbox must then judge anew
             commands += self._forget_plans_commands()
         if self._guard.closed_ids:
             commands.append(Command(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})", scope=None))
         commands.append(_USED_SEQUENCES)
-        if self._txn.enter is not None and not has_failed:
+        if self._txn.is_pipeline and not has_failed:
             connection.send_ahead([*commands, *self._txn.read_back_queries()])
         self._note_used_sequences(commands)
         self._txn.has_left = True

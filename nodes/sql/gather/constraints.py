@@ -25,7 +25,7 @@ from nodes.sql.locks import LockMode
 from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
-from txstore.errors import ConstraintViolation
+from txstore.errors import UNIQUE_VIOLATION, ConstraintViolation
 from txstore.protocol.requests import Value
 
 KEYS_PER_CHECK = 1_000
@@ -171,7 +171,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             if count > 1:
                 message = f'duplicate key value violates unique constraint "{index.short_name}"'
                 shown = duplicates.detail_of(index, key) if self.shows_key else {}
-                raise ConstraintViolation(message, sqlstate="23505", detail=self._detail(self.child.table) | shown)
+                raise ConstraintViolation(
+                    message, sqlstate=UNIQUE_VIOLATION, detail=self._detail(self.child.table) | shown
+                )
         return None
 
     def violation(self, values: Sequence[Value]) -> ConstraintViolation:

@@ -64,10 +64,10 @@ class SearchSql:
         """
         if (text := self._texts.get((lengths, after_count))) is None:
             text = self._build(lengths, after_count)
-            if len(self._texts) >= MAX_TEXTS:
-                self._texts.clear()
             value_counts = [length * len(compared) for compared, length in zip(self._lists, lengths, strict=True)]
             if sum(value_counts) <= MAX_KEPT_VALUES:
+                if len(self._texts) >= MAX_TEXTS:
+                    self._texts.clear()
                 self._texts[lengths, after_count] = text
         return text
 

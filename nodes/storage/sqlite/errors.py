@@ -20,6 +20,7 @@ from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
 from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import CheckKind, Layout
 from txstore.errors import (
+    UNIQUE_VIOLATION,
     BadRequest,
     ConstraintViolation,
     DiskFull,
@@ -114,7 +115,7 @@ def insertion_error(
     """
     table = layout.table
     violation = _constraint(error, {table.physical: layout})
-    if violation.info.sqlstate != "23505":
+    if violation.info.sqlstate != UNIQUE_VIOLATION:
         return violation
     if table.kind == EntryKind.INDEX and indexes.has_tie(table, params):
         # Such entries are equal only if their rows have the same primary key, which another shard may report later.
@@ -193,7 +194,9 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
 
 def _duplicate(table: TableDef) -> ConstraintViolation:
     name = table.key_name or _primary_key_name(table.name)
-    return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
+    return _violation(
+        table, UNIQUE_VIOLATION, f'duplicate key value violates unique constraint "{name}"', constraint=name
+    )
 
 
 def _check(layout: Layout, physical: str) -> StoreError:
