@@ -68,6 +68,9 @@ def error_fields(error: errors.StoreError) -> dict[str, str]:
     # The transaction may have committed, so the client is told how to avoid running it twice.
     if info.outcome != TxnOutcome.DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
+    if info.outcome == TxnOutcome.HAPPENED:
+        fields["H"] = "Do not run the transaction again. If you need its result, read the data."
+    elif info.outcome == TxnOutcome.UNKNOWN and info.transaction:
         fields["H"] = f"Run it again only if SELECT txstore.fence('{info.transaction}') says that it is aborted."
         if ids.is_key(info.transaction):
             fields["H"] = "Send it again under the same idempotency key."

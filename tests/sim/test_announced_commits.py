@@ -58,6 +58,23 @@ def test_the_sql_server_always_knows_the_one_transaction_that_may_have_committed
         assert idle == ""
 
 
+@pytest.mark.parametrize("is_pipeline", [False, True])
+def test_a_later_transaction_of_a_query_is_announced_together_with_the_answer_to_the_earlier(is_pipeline: bool) -> None:
+    statements = [ADD, "COMMIT", ADD_TO_BOTH, "COMMIT", "SELECT pg_sleep(1)"]
+    with one_session() as (cluster, session):
+        if is_pipeline:
+            session.send(*[parse(sql) + bind() + execute() for sql in statements], SYNC)
+        else:
+            session.send("; ".join(statements))
+        cluster.run(SECOND // 2)
+        assert (total(cluster), session.has_answered) == (3, False)
+        steps = [(output.data.count(b"COMMIT\0"), output.txn) for output in session.outputs]
+        session.wait()
+        (last,), _ = session.run("SHOW txstore.last_transaction")[-2:]
+        assert steps[0][1] not in (None, "", last)
+        assert steps == [(0, steps[0][1]), (1, ""), (0, last), (1, "")]
+
+
 def test_no_single_transaction_is_announced_after_a_pipeline_has_changed_a_role() -> None:
     with one_session() as (cluster, session):
         cluster.dropped = (Finished,)

@@ -182,7 +182,9 @@ def _loss_fields(reason: str, txn: str, outcome: TxnOutcome) -> dict[str, str]:
     """Returns the fatal error of a session whose node has failed. `txn` is the transaction with this outcome, or ""."""
     ending = f"terminating connection because {reason}"
     if outcome == TxnOutcome.DID_NOT_HAPPEN:
-        hint = "Connect again, and run the transaction again."
+        hint = (
+            "Connect again, and run the transaction again. Earlier ones of the same query or pipeline stay committed."
+        )
         return FatalError(f"{ending}; its transaction is rolled back", "57P01", hint).fields
     error: StoreError
     if outcome == TxnOutcome.HAPPENED:
@@ -192,5 +194,5 @@ def _loss_fields(reason: str, txn: str, outcome: TxnOutcome) -> dict[str, str]:
     fields = FatalError(ending, hint="Connect again, and look at the data before you repeat a write.").fields
     fields |= error_fields(error) | {"S": "FATAL", "V": "FATAL"}
     if txn:
-        fields["D"] += " No later transaction of the same query or pipeline has committed."
+        fields["D"] += " Earlier transactions of the same query or pipeline stay committed; no later one has committed."
     return fields

@@ -45,7 +45,7 @@ class Channel:
         self.on_drained: Callable[[], None] | None = None
         self.is_closed = False
         self.running_txn = ""  # the last id that was given to `announce`, even if the SQL server was not told
-        self.has_committed = False  # a transaction has committed since the last `mark_idle`
+        self.has_committed = False  # a transaction has committed since the last `mark_idle` or `pass_on_commit`
         self._announced: str | None = ""  # the `txn` of each Output
         self._announced_at = 0  # once this much output is taken, the SQL server has that
         self._is_idle = False
@@ -187,7 +187,7 @@ class Channel:
 
     @property
     def needs_flush(self) -> bool:
-        return self._unsent_bytes > WRITE_AT_BYTES
+        return self._unsent_bytes + len(self._backlog) > WRITE_AT_BYTES
 
     def send_now(self, message: bytes) -> None:
         """Sends a message that the client has not asked for. Check `is_writable` first."""
@@ -209,8 +209,7 @@ class Channel:
         Its error is Unavailable if the SQL server has gone, because that may have reported a rollback. There is no
         future if the SQL server has the id already, as for a COMMIT that the client sends after its last answer.
 
-        In a query such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So from the first commit
-        on, it announces that any may follow.
+        If one statement commits several transactions, no single id tells what has happened. So it then announces any.
         """
         self.running_txn = txn
         self._set_announced(None if self.has_committed else txn)
@@ -218,6 +217,18 @@ class Channel:
             return None
         self._relay(b"")
         return self._link.call(ConfirmOutput(), _not_announced)
+
+    def pass_on_commit(self) -> None:
+        """Sends the answer to a commit before the next statement of its query or pipeline begins.
+
+        In `INSERT …; COMMIT; INSERT …`, a client thus knows of the first transaction, and a failure concerns only the
+        second. After `announce_any`, no answer need show what has committed, so that holds until `mark_idle`.
+        """
+        if self.has_committed and self._announced is not None:
+            self.has_committed = False
+            self.running_txn = ""
+            self._set_announced("")
+            self._write()
 
     def announce_any(self) -> None:
         """Tells the SQL server that anything may have committed since the last answer."""

@@ -25,7 +25,7 @@ NO_ANSWER = Unavailable("no majority")
         ("t1", b"COMMIT", ABORTED, "57P01"),
         ("t1", b"COMMIT", COMMITTED, "08006"),
         ("t1", b"COMMIT", NO_ANSWER, "08007"),
-        (None, b"COMMIT; INSERT", None, "08007"),
+        (None, b"CREATE ROLE", None, "08007"),
     ],
 )
 def test_the_announced_transaction_is_fenced_before_the_client_is_told(
@@ -46,4 +46,6 @@ def test_the_announced_transaction_is_fenced_before_the_client_is_told(
 
     asyncio.run(lose_node())
     assert [call.args[0] for call in fence.await_args_list] == ([announced] if announced else [])
-    assert f"\0C{sqlstate}\0".encode() in transport.write.call_args.args[0]
+    error = transport.write.call_args.args[0]
+    assert f"\0C{sqlstate}\0".encode() in error
+    assert (b"Do not run the transaction again" in error) == (sqlstate == "08006")
