@@ -85,6 +85,30 @@ def test_a_long_queue_makes_neither_the_ticks_nor_the_commits_much_dearer(sql: s
     assert many_committing <= 1.2 * few_committing
 
 
+@pytest.mark.parametrize("pause_ms", [0, long(350), long(700)])
+def test_a_long_queue_delays_the_end_of_a_deadlock_or_of_a_needless_wait_only_by_a_second(pause_ms: int) -> None:
+    add = "UPDATE t SET n = n + 1 WHERE id = {}".format
+    with lockstep(*SETUP, shards=1) as cluster:
+        server = SimServer(cluster)
+        holder, inserter, first, second, *waiters = [server.connect() for _ in range(4 + 300)]
+        holder.run(ADD, f"BEGIN; {ADD}; SELECT FROM t WHERE id = 2 FOR UPDATE; SAVEPOINT s; {add(2)}")
+        first.run(f"BEGIN; {add(3)}")
+        second.run(f"BEGIN; {add(4)}")
+        first.send(add(4))
+        inserter.send("INSERT INTO t VALUES (2, 0) ON CONFLICT DO NOTHING")
+        for session in waiters:
+            session.send(ADD)
+        server.idle(SECOND)
+        cluster.run(pause_ms * MS)
+        assert (inserter.has_answered, first.has_answered) == (False, False)
+        holder.run("ROLLBACK TO s")
+        second.send(add(3))
+        server.idle(SECOND)
+        cluster.run(300 * MS)
+        assert (inserter.has_answered, first.has_answered, second.has_answered) == (True, True, True)
+        assert inserter.answers() + first.answers() + second.answers() == ["INSERT 0 0", "UPDATE 1", "40P01"]
+
+
 def test_readers_who_wait_for_a_commit_keep_nobody_out() -> None:
     with lockstep(*SETUP) as cluster:
         server = SimServer(cluster)

@@ -22,6 +22,7 @@ from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_splits, ids_on, rows, start, stored
 from tests.sim.sql_sessions import SimServer
 from tests.sim.workloads.operations import as_received
+from tests.support.tiers import long
 from txstore.errors import StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp, TxnRequest
@@ -125,14 +126,49 @@ def test_the_balancer_splits_a_shard_whose_transactions_outlast_a_short_pause() 
         server = SimServer(cluster)
         sessions = [server.connect() for _ in range(2)]
         leader = cluster.leader_of("s1")
-        for turn in range(12):  # each transaction lasts for two turns
+        for turn in range(24):  # each transaction lasts for two turns
             cluster.request_split("s1", is_ordered=False)
             sessions[turn % 2].send(f"COMMIT; BEGIN; UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[turn % 2]}")
-            server.idle(SECOND)
+            server.send(server.heartbeat)
+            cluster.run(350 * MS)
         assert leader.machine.state.split
         for session in sessions:
             assert set(session.run("COMMIT")) == {"BEGIN", "UPDATE 1", "COMMIT"}
-        assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM + 12]]
+        assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM + 24]]
+
+
+@pytest.mark.parametrize("drain_timeout_ms", [1, long(60_000)])
+def test_a_due_split_holds_writers_only_briefly_and_not_beside_a_long_transaction(drain_timeout_ms: int) -> None:
+    with lockstep(*TABLE, drain_timeout_ms=drain_timeout_ms) as cluster:
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
+        updates = [f"UPDATE t SET n = n + 1 WHERE id = {id}" for id in ids_on(1)]
+
+        def write() -> int:
+            """Returns the simulated time that a write takes."""
+            cluster.request_split("s1", is_ordered=False)
+            began = cluster.timeline.now
+            assert rows(client, updates[0]) == []
+            return cluster.timeline.now - began
+
+        first = begin(client, updates[1])
+        write()
+        drain = leader.machine.leadership.drain
+        cluster.run_until(lambda: drain.is_requested)
+        second = begin(client, updates[2])  # it is not yet known to be long when the pause begins
+        assert isinstance(call(client, first, TxnOp.COMMIT), Reply)
+        cluster.run_until(lambda: drain.state == DrainState.DRAINING)
+        assert 200 * MS < write() < SECOND
+        third = begin(client, updates[3])
+        assert isinstance(call(client, second, TxnOp.COMMIT), Reply)
+        for _ in range(24):
+            cluster.run(250 * MS)
+            assert write() < 200 * MS
+        assert isinstance(call(client, third, TxnOp.COMMIT), Reply)
+        for _ in range(12):
+            cluster.run(100 * MS)
+            assert write() < SECOND
+        assert leader.machine.state.split
 
 
 def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> None:
@@ -225,11 +261,11 @@ def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> Non
         client = Client(cluster, 1)
         leader = cluster.leader_of("s1")
         updates = [f"UPDATE t SET n = n + 1 WHERE id = {id}" for id in ids_on(1)]
-        long = begin(client, updates[0])
+        slow = begin(client, updates[0])
         leader.hand_over(3)
         cluster.run(1_200 * MS)
         short = begin(client, updates[1])
-        assert isinstance(call(client, long, TxnOp.COMMIT), Reply)
+        assert isinstance(call(client, slow, TxnOp.COMMIT), Reply)
         cluster.run_until(lambda: leader.machine.leadership.drain.state == DrainState.DRAINING)
         assert client.rows(updates[2], timeout_ms=100) == []
         new = begin(client)

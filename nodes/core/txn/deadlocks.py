@@ -92,11 +92,24 @@ class DeadlockDetector:
             if now - arrived_at < REPORT_TTL_TICKS
         }
         self._end_round()
-        if self._count_edges() <= EAGER_EDGES or self._remedied or self._pacer.is_due(self._count_edges()):
+        count = len(self._inner_edges())
+        if count <= EAGER_EDGES or self._remedied or self._pacer.is_due(count):
             self._begin_round()
 
     def _count_edges(self) -> int:
         return sum([len(edges) for _, edges in self._reports.values()])
+
+    def _inner_edges(self) -> list[tuple[WaitEdge, Reporter]]:
+        """Returns the edges of the waiters for which another one waits, each with its reporter. Only these can be part
+        of a cycle, which spares the search most of a long queue for one row.
+        """
+        blockers = {edge.blocker for _, edges in self._reports.values() for edge in edges}
+        return [
+            (edge, reporter)
+            for reporter, (_, edges) in self._reports.items()
+            for edge in edges
+            if edge.waiter in blockers
+        ]
 
     def _begin_round(self) -> None:
         self._round += 1
@@ -104,12 +117,7 @@ class DeadlockDetector:
         self._remedied = {
             edge: remedied_at for edge, remedied_at in self._remedied.items() if now - remedied_at < RETRY_TICKS
         }
-        reporters = {
-            edge: reporter
-            for reporter, (_, edges) in self._reports.items()
-            for edge in edges
-            if edge not in self._remedied
-        }
+        reporters = {edge: reporter for edge, reporter in self._inner_edges() if edge not in self._remedied}
         self._suspects = find_cycles(list(reporters))
         self._unanswered = {reporters[edge] for cycle in self._suspects for edge in cycle}
         for node, source in sorted(self._unanswered):

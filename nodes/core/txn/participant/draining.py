@@ -9,10 +9,11 @@ The leader holds new transactions back for a short *pause*. If the running ones 
 another pause follows later. A handover (a planned change of leader) loses only the transactions that run in steps, so
 it neither awaits nor holds the others.
 
-After trying for `drain_timeout_ms`, the leader makes longer pauses, which slow transactions do not outlast. It never
-aborts one for the balancer, because load alone must not. Only for an operator or a repair (`orders.is_urgent`) does it
-abort those that have proposed no prepare or commit yet, and not while one of them has spills or X on a whole table,
-because a schema change or a large transaction would lose much work.
+After trying for `drain_timeout_ms`, the leader makes the longest pauses that writers can be asked to bear. It never
+aborts a transaction for the balancer, because load alone must not. So a shard that always has a long one stays as it
+is. Only for an operator or a repair (`orders.is_urgent`) does the leader abort those that have proposed no prepare or
+commit yet, and not while one of them has spills or X on a whole table, because a schema change or a large transaction
+would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
 a sequence, and accepts only reads at timestamps that are already closed.
@@ -44,7 +45,7 @@ class DrainState(IntEnum):
 
 
 PAUSE_TICKS = 10  # the length of a pause; a transaction that has already run for this long counts as long
-LONG_PAUSE_TICKS = 60
+LONG_PAUSE_TICKS = 15  # with the split that follows, a writer waits for less than a second
 PAUSES_APART = 6  # the time between two pauses is that of this many
 _CLEAN_UP = b""  # stands for the discarded spills, which must end like a large transaction (purging.py)
 _READS = (SnapshotRead, ClosedTimestampRequest)
@@ -67,8 +68,8 @@ class Drain:
         self._host = host
         self._deliver = deliver
         self._callback: Callable[[], None] | None = None
-        self._earlier: list[bytes] = []  # the transactions at the last look
-        self._due_at = 0  # the tick at which the next pause may begin, or the current one ends
+        self._earlier: list[bytes] | None = None  # the transactions at the last look, unless a pause has followed it
+        self._due_at = 0  # the tick of the next look, at which a pause may begin, or that at which the current one ends
         self._overdue_at = 0  # the tick from which the pauses are long
         self._aborts_from: int | None = None  # the tick from which transactions may be aborted, if ever
         self._is_handover = False
@@ -160,15 +161,15 @@ class Drain:
         return [*txns, _CLEAN_UP] if participant.state.discarded else txns
 
     def _try_pause(self) -> None:
-        """Begins a pause, unless a transaction has lasted since the last look.
+        """Looks at the transactions, and begins a pause unless one has lasted since the last look.
 
         Such a long transaction would probably outlast the pause too, so others would wait in vain, unless it may be
-        aborted.
+        aborted. The first look after a pause begins none, because it cannot tell which transactions are long.
         """
         earlier = self._earlier
         self._earlier = self._txns()
         self._due_at = self._host.now + self._pause_ticks()
-        if set(earlier).isdisjoint(self._earlier) or self._may_abort():
+        if earlier is not None and (set(earlier).isdisjoint(self._earlier) or self._may_abort()):
             self.state = DrainState.DRAINING
             self._participant.end_batcher.propose()
 
@@ -177,7 +178,8 @@ class Drain:
 
     def _end_pause(self) -> None:
         self.state = DrainState.OPEN
-        self._due_at = self._host.now + PAUSES_APART * self._pause_ticks()
+        self._earlier = None
+        self._due_at = self._host.now + (PAUSES_APART - 1) * self._pause_ticks()
         self._sequences.is_suspended = False
         held = self.held
         self.held = []

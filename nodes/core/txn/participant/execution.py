@@ -45,7 +45,7 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
-from nodes.core.txn.pacing import ScanPacer
+from nodes.core.txn.pacing import RollingScan, ScanPacer
 from nodes.core.txn.participant import lock_planning, needless_waits
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.end_batching import EndTxnBatcher
@@ -105,7 +105,7 @@ class Participant:
         self._granted: deque[bytes] = deque()  # the transactions that have got their locks, and wait for `run`
         self._running = False
         self._orphan_pacer = ScanPacer()
-        self._waiter_pacer = ScanPacer()
+        self._waiter_scan = RollingScan(self.locks.waiting)
         self.on_wait: Callable[[], None] = lambda: None  # a step has begun to wait for a lock
         # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
         # prepares, asks the commit group, and is aborted.
@@ -634,12 +634,13 @@ class Participant:
         if self._orphan_pacer.is_due(len(self.active)):
             self.interactive.tick()
         self._enforce_deadlines(now)
-        if now % WOUND_AGAIN_TICKS == 0:
-            # Wounds break deadlocks, so a long queue must not delay them.
-            sees_all = self._waiter_pacer.is_due(self.locks.waiter_count)
-            self.wound_again(self.locks.waiting() if sees_all else self.locks.with_victims(self._is_woundable))
-            if sees_all:
-                self._end_needless_waits()
+        if now % WOUND_AGAIN_TICKS == 0:  # wounds break deadlocks, so a long queue must not delay them
+            self.wound_again(self.locks.with_victims(self._is_woundable))
+        for waiter in self._waiter_scan.next_part():
+            if self.locks.is_waiting(waiter):
+                self._preempt_for(self.active[waiter])
+            if self.locks.is_waiting(waiter):
+                self._end_needless_wait(self.active[waiter])
         self.run()
 
     def _enforce_deadlines(self, now: int) -> None:
@@ -655,18 +656,12 @@ class Participant:
             if blocker is not None and not self._waits_only_for_disks(active.txn):
                 self._fail_wait(active, self.row_locker.timed_out(active, blocker))
 
-    def _end_needless_waits(self) -> None:
-        """Lets those try again who have waited for a row's writer, if the holders that remain have only locked it."""
-        for txn in self.locks.waiting():
-            active = self.active[txn] if self.locks.is_waiting(txn) else None
-            if (
-                active is not None
-                and active.is_nonserializable
-                and needless_waits.is_needless(self.state, self.locks, self.active, active)
-            ):
-                active.stop_waiting(self.host.now)
-                self._granted.extend(self.locks.withdraw(txn))
-                self._lock(active)
+    def _end_needless_wait(self, active: ActiveTxn) -> None:
+        """Lets a waiter for a row's writer try again, if the holders that remain have only locked the row."""
+        if active.is_nonserializable and needless_waits.is_needless(self.state, self.locks, self.active, active):
+            active.stop_waiting(self.host.now)
+            self._granted.extend(self.locks.withdraw(active.txn))
+            self._lock(active)
 
     def _waits_only_for_disks(self, txn: bytes) -> bool:
         """Returns whether all holders that block `txn` only wait for their EndTxn to be applied. Such a holder has
