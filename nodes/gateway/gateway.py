@@ -93,15 +93,15 @@ class Gateway(Services):
         self.catalog = catalog
         # These are the requests whose clients still wait, each with the callback for its answer.
         self.requests: dict[OneShotRequest, Callable[[Reply | StoreError], None]] = {}
-        self._deadlines = Deadlines(host)
+        self.deadlines = Deadlines(host)
         self._in_flight: Counter[int] = Counter()  # the number of remote clients' `requests`, by user
         self._request_count = 0
-        self.attempts = attempts = AttemptRegistry(host, catalog, self._deadlines)
+        self.attempts = attempts = AttemptRegistry(host, catalog, self.deadlines)
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
         self.rpc = RpcClient(host, catalog, self._next_request_id, self.reads)
-        self.statements = StatementProcessor(host, catalog, self.rpc, self.reads, attempts, self._deadlines)
+        self.statements = StatementProcessor(host, catalog, self.rpc, self.reads, attempts, self.deadlines)
         self.statistics = self.statements.statistics
-        self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
+        self.sequences = SequenceAllocator(host, attempts, self.deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host, catalog)
         self.execution_profiles = {}
         self.large_writes = deque(maxlen=MAX_LARGE_WRITES)
@@ -268,7 +268,7 @@ class Gateway(Services):
             self._deadlocks.report()
         self.reads.tick()
         self.rpc.tick()
-        self._deadlines.tick()
+        self.deadlines.tick()
         self._sweeper.tick()
         self._temp_sweeper.tick()
         self._converter.tick()

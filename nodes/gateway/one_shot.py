@@ -29,7 +29,7 @@ from typing import Any, Protocol
 
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
-from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
+from nodes.core.txn.messages import WOULD_WAIT, KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.retries import settle
 from nodes.gateway.execution import before_commit
@@ -80,6 +80,7 @@ from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
 # An attempt with a key gets this share of the time left, so that the key's commit group can still be asked.
 IDEMPOTENT_TIME_SHARE = 0.8
 PRIORITY_WAIT_TICKS = 10  # an error waits this long at most for the priority that it carries
+ANNOUNCEMENT_WAIT_TICKS = 3  # an attempt with all its votes waits this long at most for its `AttemptWatcher`
 RESULTS_MS = 5_000  # a request that has committed gets this long for its results, even after its deadline
 NEEDS_STEPS = "the statement needs more than one round, so it runs again in steps; nothing happened"
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
@@ -409,14 +410,15 @@ class OneShotRequest:
         anchor = 0 if single is not None or self._needs_coordinator() else gateway.statements.only_shard(first)
         txn = attempts.new_txn_id(commit_group, self.user, anchor)
         announced = None if self.watcher is None else self.watcher.announce(ids.to_text(txn))
-        if single is not None and announced is not None:  # steps need not wait for that before their commit
+        if announced is not None and commit_group in shards:  # all other attempts wait only before their commit
             await announced
         record = self._begin(txn, shards)
         if single is not None:
             record.add_locks(single.parts)
             ended: Future[AttemptOutcome] = Future()
             single.probes &= self.on_started is None  # a client's next attempt would probe again
-            attempts.begin(single.attempt(txn, self.priority, deadline, host, self._on_votes, ended.resolve))
+            on_votes = partial(self._on_votes, announced=announced)
+            attempts.begin(single.attempt(txn, self.priority, deadline, host, on_votes, ended.resolve))
             outcome = await ended
             self.priority = attempts.running.pop(txn).priority
             if single.accesses and not self._needs_steps(outcome):
@@ -486,22 +488,27 @@ class OneShotRequest:
         self._record.waterfall.on_planned(text_of(states), self._record.begun_us - begun_us)
         return self._record
 
-    def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:
+    def _on_votes(self, rows: Rows, callback: Callable[[Any], None], announced: Future[None] | None = None) -> None:
         """Starts `_check` on the rows of the votes. The attempt waits for its verdict before it proposes the commit."""
-        self._checking = Task(self._check(rows), callback)
+        self._checking = Task(self._check(rows, announced), callback)
 
-    async def _check(self, rows: Rows) -> Refused | KeyBinding | None:
-        """Merges and checks the rows after all shards have prepared.
+    async def _check(self, rows: Rows, announced: Future[None] | None) -> Refused | KeyBinding | None:
+        """Merges and checks the rows after all shards have prepared, and waits until the attempt is `announced`.
 
         Returns a reason not to commit, or else what the commit binds to the idempotency key, or None if there is no
         key.
         """
-        if outdated := self._gateway.attempts.refuse_outdated(self._txn):
+        txn = self._txn
+        gateway = self._gateway
+        if outdated := gateway.attempts.refuse_outdated(txn):
             return outdated
         try:
             results = await self._results_of(rows)
+            # Prepared shards hold up snapshot reads. So after a short time, the request goes on waiting in steps.
+            if announced is not None and not await gateway.deadlines.ends_within(announced, ANNOUNCEMENT_WAIT_TICKS):
+                return Refused(txn, ids.commit_group_of(txn), RefusalCause.FAILED, error=WOULD_WAIT)
         except StoreError as error:
-            return Refused(self._txn, ids.commit_group_of(self._txn), RefusalCause.FAILED, error=error.info)
+            return Refused(txn, ids.commit_group_of(txn), RefusalCause.FAILED, error=error.info)
         return None if self.key is None else self.key.binding(sorted(rows), results)
 
     async def _results_of(self, rows: Rows) -> Results:

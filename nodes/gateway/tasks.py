@@ -117,6 +117,16 @@ class Deadlines:
         self.waiting.append((future, self._host.now, deadline, what, group))
         return future
 
+    async def ends_within(self, future: Future[None], ticks: int) -> bool:
+        """Waits for the future, but at most this long, and returns whether it has ended. Raises its error."""
+        if not future.is_done:
+            pause = self.until(self._host.now + ticks)
+            Task(_wait_for(future), pause.resolve)
+            await pause
+        if future.is_done:
+            await future
+        return future.is_done
+
     def tick(self) -> None:
         """Forgets the futures that are done, and ends those whose deadline has come."""
         host = self._host
@@ -125,6 +135,10 @@ class Deadlines:
         for future, _, _, what, group in overdue:
             message = what and f"no {what} by the deadline: {host.explain_timeout(group)}; nothing happened"
             future.resolve(Unavailable(message) if message else None)
+
+
+async def _wait_for(future: Future[None]) -> None:
+    await future
 
 
 def deadline_after(now: int, timeout_ms: int) -> int:

@@ -38,6 +38,7 @@ class SimServer:
         self.sessions: dict[int, SimSession] = {}
         self.unanswered: list[relay.Call] = []  # the questions for the rows of statistics views
         self.confirmations = 0  # counts the commits that have waited for this server
+        self.confirmation_delay = 0  # in microseconds
         self.is_listening = True
         self.send(self.heartbeat)
 
@@ -70,11 +71,17 @@ class SimServer:
             elif isinstance(item, relay.Call) and isinstance(item.question, relay.ConfirmOutput):
                 self.confirmations += 1
                 if self.is_listening:
-                    self.driver.env.call_soon(lambda number=item.number: self.send(relay.Answer(number)))
+                    self._confirm(relay.Answer(item.number))
             elif isinstance(item, relay.Call):
                 value = [] if isinstance(item.question, relay.EditRoles) else item.question.account
                 answer = relay.Answer(item.number, value)
                 self.driver.env.call_soon(lambda answer=answer: self.send(answer))
+
+    def _confirm(self, answer: relay.Answer) -> None:
+        if self.confirmation_delay:
+            self.cluster.timeline.at(self.confirmation_delay, lambda: self.send(answer))
+        else:
+            self.driver.env.call_soon(lambda: self.send(answer))
 
 
 class SimSession:

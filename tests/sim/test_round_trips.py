@@ -11,10 +11,11 @@ from functools import partial
 import pytest
 
 from nodes.core.oracle import TimestampResponse
-from tests.sim.env.timeline import MS
-from tests.sim.lockstep import Client, lockstep, roles_sql
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import HOP, Client, lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
-from tests.sim.sql_sessions import SimServer
+from tests.sim.splitting import TABLE, ids_on
+from tests.sim.sql_sessions import SimServer, SimSession
 from txstore.protocol import ids
 from txstore.protocol.requests import Request, Statement
 
@@ -25,12 +26,16 @@ JOIN customers c ON o.customer_id = c.id WHERE l.order_id = $1"""
 INSERT = "INSERT INTO orders (code, total, customer_id) VALUES ($1, $2, $3) RETURNING id"
 SAVE = "UPDATE orders SET code = $1, total = $2, customer_id = $3 WHERE id = $4"
 NOTES = "CREATE TABLE notes (id int PRIMARY KEY, order_id bigint REFERENCES orders, body text)"
+HISTORY = "CREATE TABLE history (delta int, at timestamp)"
+ON_S1 = [n for n in ids_on(1) if n in ROWS]
+ON_S2 = [n for n in ids_on(2) if n in ROWS]
 RENAME = "UPDATE customers SET name = 'Eve' WHERE id = {}".format
 
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[Client]:
-    with lockstep(*SCHEMA, NOTES, roles_sql(), "GRANT ALL ON customers, orders, lines, notes TO app") as cluster:
+    grant = "GRANT ALL ON customers, orders, lines, notes, history TO app"
+    with lockstep(*SCHEMA, NOTES, HISTORY, roles_sql(), grant) as cluster:
         yield Client(cluster, 1)
 
 
@@ -90,13 +95,60 @@ def test_a_transfer_takes_three_rounds_and_26_frames(client: Client) -> None:
         assert (client.response.shards, rounds, client.cluster.frames - before) == (["s1", "s2"], 3, 26)
 
 
+def cost_of(session: SimSession, *texts: str) -> tuple[float, int]:
+    """Returns the round trips of the texts, and their frames, including those that follow the last answer."""
+    cluster = session.server.cluster
+    with cluster.without_ticks():
+        before = cluster.frames
+        return sum(map(session.rounds, texts)), cluster.frames - before
+
+
+@pytest.mark.parametrize(("rows", "cost"), [(ON_S1[:1], (6, 14)), ([*ON_S1[:2], ON_S2[0]], (8, 36))])
+def test_pgbench_takes_a_round_for_each_statement_and_three_to_commit(
+    client: Client, rows: list[int], cost: tuple[int, int]
+) -> None:
+    """These are `-N`, whose history goes to the shard of its account, and TPC-B."""
+    session = SimServer(client.cluster).connect()
+    first, *others = map(RENAME, rows)
+    read = f"SELECT name FROM customers WHERE id = {rows[0]}"
+    texts = ["BEGIN", first, read, *others, "INSERT INTO history VALUES (1, CURRENT_TIMESTAMP)", "END"]
+    for text in texts:
+        session.run(text)
+    assert cost_of(session, *texts) == cost
+
+
+@pytest.mark.parametrize(("rows", "rounds"), [(ON_S1[:2], 4), ([ON_S1[0], ON_S2[0]], 3)])
+def test_the_sql_server_confirms_an_id_while_the_shards_prepare(client: Client, rows: list[int], rounds: int) -> None:
+    """Here that exchange takes a round, too. One shard commits by itself, so it is asked only afterwards."""
+    session = SimServer(client.cluster).connect()
+    update = f"UPDATE customers SET name = 'Eve' WHERE id IN ({rows[0]}, {rows[1]})"
+    session.run(update)
+    session.server.confirmation_delay = 2 * HOP
+    assert cost_of(session, update)[0] == rounds
+
+
+def test_a_prepared_write_waits_for_a_slow_sql_server_without_committing_or_blocking_readers() -> None:
+    with lockstep(*TABLE) as cluster:
+        session = SimServer(cluster).connect()
+        reader = Client(cluster, 2)
+        rows = f"WHERE id IN ({ON_S1[0]}, {ON_S2[0]})"
+        session.run(f"UPDATE t SET n = 0 {rows}")
+        session.server.confirmation_delay = SECOND
+        session.send(f"UPDATE t SET n = n + 1 {rows}")
+        cluster.run(MS)
+        assert reader.rows(f"SELECT n FROM t {rows}") == [[0], [0]]
+        assert session.answers() == ["UPDATE 2"]
+        assert reader.rows(f"SELECT n FROM t {rows}") == [[1], [1]]
+
+
 def test_a_checkout_takes_a_round_for_each_statement_and_each_id_and_three_to_commit(client: Client) -> None:
     session = SimServer(client.cluster).connect()
     for n in (1, 2, 3):
         order = f"INSERT INTO orders (code, total, customer_id) VALUES ('checkout {n}', 0, {n}) RETURNING id"
         item = [f"SELECT name FROM customers WHERE id = {n}", RENAME(n), f"INSERT INTO lines (order_id) VALUES ({n})"]
-        rounds = [session.rounds(sql) for sql in ("BEGIN", order, *item, "COMMIT")]
-    assert rounds == [0, 2, 1, 1, 2, 3]
+        costs = [cost_of(session, sql) for sql in ("BEGIN", order, *item, "COMMIT")]
+    assert [rounds for rounds, _ in costs] == [0, 2, 1, 1, 2, 3]
+    assert sum(frames for _, frames in costs) <= 42  # fewer if the new ids lead to the shards of their index entries
 
 
 @pytest.mark.parametrize("body", ["'inline'", "md5('evaluated by PostgreSQL')"])

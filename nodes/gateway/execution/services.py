@@ -18,7 +18,7 @@ from nodes.gateway.execution.table_statistics import StatisticsCache
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.statistics.collector import StatementStatistics
-from nodes.gateway.tasks import Canceller
+from nodes.gateway.tasks import Canceller, Deadlines
 from nodes.postgres.routines.discovery import ExecutionProfile
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request, Statement
@@ -32,6 +32,7 @@ class Services(ABC):
 
     host: GatewayHost  # the node
     catalog: Catalog  # this node's view of the schema
+    deadlines: Deadlines  # waits that end at a given tick
     attempts: AttemptRegistry  # ids, timestamps and running commits
     rpc: RpcClient  # requests to the leaders of groups
     reads: ReadRouter  # snapshot reads
