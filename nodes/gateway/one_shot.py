@@ -399,9 +399,9 @@ class OneShotRequest:
         host = self._host
         if not attempts.has_recent_timestamp():  # for the id
             await attempts.fetch_timestamp(self.deadline)
-        # A single shard is its own commit group, unless the gateway must see its vote first or there is a key.
+        # A single shard is its own commit group, unless there is a key.
         shards = [] if single is None else list(single.parts)
-        commit_group = attempts.choose_coordinator() if single is None or single.needs_votes else shards[0]
+        commit_group = shards[0] if len(shards) == 1 else attempts.choose_coordinator()
         deadline = self.deadline
         if self.key is not None:
             commit_group = ids.commit_group_of_key(self.key.key, host.coordinators)

@@ -6,6 +6,7 @@ The gateway n1 leads `c1`, the other nodes lead the shards, the plans are known,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -160,6 +161,52 @@ def test_the_check_of_a_foreign_key_travels_with_its_write(client: Client, body:
     assert [session.rounds(insert(n)) for n in ROWS][2:] == [1] * 4
     assert other.run("SELECT 1 FROM orders WHERE id = 6 FOR UPDATE NOWAIT") == ["55P03"]
     assert session.run(insert(99), "ROLLBACK") == ["23503", "ROLLBACK"]
+
+
+@pytest.mark.parametrize(("parent", "cost"), [(ON_S1[0], (3, 8)), (ON_S2[0], (3, 26))])
+def test_an_autocommit_insert_on_the_shard_of_its_parent_commits_in_one_phase(
+    client: Client, parent: int, cost: tuple[int, int]
+) -> None:
+    session = SimServer(client.cluster).connect()
+    first, second = [f"INSERT INTO notes VALUES ({id}, {parent})" for id in ON_S1[:2]]
+    session.run(first)
+    assert cost_of(session, second) == cost
+    assert session.run("DELETE FROM notes") == ["DELETE 2"]
+
+
+@contextmanager
+def family() -> Iterator[tuple[SimSession, SimSession]]:
+    """Yields two sessions of a cluster with one shard. The foreign key names the parent's columns in another order."""
+    with lockstep(
+        "CREATE TABLE parent (a int, b int, PRIMARY KEY (a, b))",
+        "CREATE TABLE child (id int PRIMARY KEY, x int, y int, FOREIGN KEY (x, y) REFERENCES parent (b, a))",
+        "INSERT INTO parent VALUES (1, 2), (3, 4)",
+        "INSERT INTO child VALUES (0, 4, 3)",
+        shards=1,
+    ) as cluster:
+        server = SimServer(cluster)
+        yield server.connect(), server.connect()
+
+
+def test_a_single_round_needs_every_parent() -> None:
+    with family() as (session, _):
+        insert = "INSERT INTO child VALUES (1, 2, 1), (2, {}, {})".format
+        assert session.run(insert(1, 2), insert(4, 1), "INSERT INTO child VALUES (1, 1, 2)") == ["23503"] * 3
+        assert cost_of(session, insert(2, 1)) == (3, 8)
+        assert session.run("SELECT count(*) FROM child") == [["3"], "SELECT 1"]
+
+
+def test_a_single_round_waits_for_its_parent_unless_it_is_a_duplicate() -> None:
+    with family() as (session, other):
+        other.run("BEGIN", "DELETE FROM parent WHERE a = 1 AND b = 2")
+        session.send("INSERT INTO child VALUES (0, 2, 1)")
+        session.server.idle(SECOND)
+        assert session.has_answered
+        assert session.answers() == ["23505"]
+        session.send("INSERT INTO child VALUES (1, 2, 1)")
+        session.server.idle(SECOND)
+        assert not session.has_answered
+        assert other.run("COMMIT") + session.answers() == ["COMMIT", "23503"]
 
 
 def test_a_duplicate_neither_waits_for_its_parent_nor_locks_it_when_it_is_skipped(client: Client) -> None:

@@ -5,8 +5,8 @@ PostgreSQL. executor.py tries it first. It *falls back* to PostgreSQL if it fail
 long, or meets a value that only PostgreSQL can judge.
 
 A write that is alone in its request may need only a single round (single_round.py). An INSERT then sends its rows,
-their index entries and the locking reads of their parents. An UPDATE by key goes to its shard, which refuses it if a
-column of an index or of a foreign key would change.
+their index entries and locking reads of their parents, whose shards refuse it if one is missing. An UPDATE by key goes
+to its shard, which refuses it if a column of an index or of a foreign key would change.
 
 *Invariant*: a function that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
 """
@@ -14,7 +14,6 @@ column of an index or of a foreign key would change.
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple
 
 import msgspec
 
@@ -26,22 +25,22 @@ from nodes.gateway.execution.single_round import BUSY_MS, SingleRound
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, decoded, try_inline
 from nodes.sql.fragments import ShardRows
-from nodes.sql.gather import rows
-from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
+from nodes.sql.gather import read_fragments
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.inline.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.inline.searches import SelectRun, search_operators
 from nodes.sql.inline.writes import ChangeRun, InsertRun, UpdateRun
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.inline import InlineChange, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.run_state import RunState
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, SequenceState
+from nodes.sql.schema import SequenceState
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
 from txstore.errors import (
     UNIQUE_VIOLATION,
     ConstraintViolation,
+    ExpectationFailed,
     LockNotAvailable,
     SnapshotTooOld,
     StoreError,
@@ -57,13 +56,6 @@ RETRY_EVERY = 16
 # After an error in one of these classes of SQLSTATEs, PostgreSQL evaluates the statement: no data (a guard's
 # `expect_rows`), not supported, bad data, a violated constraint, lack of resources, and an exceeded limit.
 VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
-
-
-class _ParentRead(NamedTuple):
-    """Holds a `check` that waits for parents, and the `places` of its fragments in a round, as (shard, position)."""
-
-    check: ConstraintCheck
-    places: list[tuple[str, int]]
 
 
 async def run_inline_plan(execution: Execution, gathered: GatherStatement) -> PlanRun | None:
@@ -212,8 +204,6 @@ async def as_single_round(
                 return None
             gathered = state.amend(drawn=drawn)
         single = _insert_round(state, InsertRun(plan, gathered, context, gateway.statements.seed()))
-    if single is not None:
-        single.is_inline = True
     return single
 
 
@@ -240,55 +230,21 @@ def _insert_round(state: RunState, insert: InsertRun) -> SingleRound | None:
     entries = [(id, version) for _, id, version in gathered.entries]
     next(iter(steps[0].values())).append(plan_check(entries, gathered.absent))
     parts = with_grants(steps[0], gathered.grants)
-    parent_reads: list[_ParentRead] = []
-    # The deferred checks come last, so that an immediate one reports its error first.
-    for check in sorted(insert.checks, key=lambda check: check.timing == ConstraintTiming.DEFERRED):
-        if (read := _add_parent_read(parts, check)) is None:
+    for check in insert.checks:
+        if (guards := check.as_guards()) is None:
             return None
-        parent_reads.append(read)
+        parts = read_fragments.together([parts, guards])
 
     async def results_of(answers: Rows, user: int, deadline: int) -> Results:
-        for parent_read in parent_reads:
-            _verify_parents(parent_read, answers, insert.added)
         return _results(state, ShardRows(insert.result, insert.row_count))
 
     single = SingleRound(parts, results_of)
-    single.needs_votes |= bool(parent_reads)  # even one shard must not commit before the gateway has seen the parents
+    single.orders_errors = True
+    single.fallback_errors = (ExpectationFailed.sqlstate,)  # steps find out which parent is missing
+    # Prepared shards block snapshot reads while another one waits. And a duplicate must not wait for its parent.
+    single.waits_briefly = len(parts) > 1 or bool(insert.checks)
     single.accesses = [(int(shard[1:]), fragment) for shard, fragments in parts.items() for fragment in fragments]
     return single
-
-
-def _add_parent_read(parts: FragmentsByShard, check: ConstraintCheck) -> _ParentRead | None:
-    """Appends the read of a foreign key's parents to the `parts`. Returns None if the check needs another round."""
-    foreign_key = check.constraint.detail
-    primary_key = set(check.parent.table.primary_key)
-    if not isinstance(foreign_key, ForeignKeyDef) or set(foreign_key.parent_columns) != primary_key:
-        return None
-    if (step := check.run()) is None or step[1].index is not None:
-        return None
-    waiting_check, read_plan = step
-    places = []
-    for shard, fragments in read_plan.parts.items():
-        part = parts.setdefault(shard, [])
-        places += [(shard, len(part) + offset) for offset in range(len(fragments))]
-        part += fragments
-    return _ParentRead(waiting_check, places)
-
-
-def _verify_parents(read: _ParentRead, answers: Rows, children: list[rows.Row]) -> None:
-    """Raises ConstraintViolation if a parent is missing. The check then asks for its `children`, which are among the
-    new rows.
-    """
-    # A fragment returns the number of its rows, and then these rows packed.
-    parents = [row[1] for shard, position in read.places for row in decoded(answers[shard])[position].rows]
-    if (step := msgspec.structs.replace(read.check, read_rows=parents).run()) is not None:
-        try:
-            msgspec.structs.replace(step[0], read_rows=[rows.pack(children)]).run()
-        except StoreError as error:
-            # A deferred check belongs to the commit.
-            error.info.statement = -1 if read.check.timing == ConstraintTiming.DEFERRED else 0
-            raise
-        raise StoreError("the check of a foreign key has not ended; nothing happened")
 
 
 def _results(state: RunState, returned: ShardRows) -> Results:

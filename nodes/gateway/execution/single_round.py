@@ -26,14 +26,14 @@ class SingleRound:
     """The fragments (`parts`) that one attempt runs and commits. `results_of` makes the results from their rows, or
     raises the StoreError of a statement.
 
-    If it `needs_votes`, the commit takes two phases, and the gateway sees the results before it decides.
+    Its only shard commits it in one phase. With several, the gateway sees the results before it decides.
     """
 
     def __init__(self, parts: FragmentsByShard, results_of: ResultsOf) -> None:
         self.parts = parts
         self.results_of = results_of
-        self.needs_votes = len(parts) != 1
-        self.is_inline = False
+        self.orders_errors = False  # see `Attempt`
+        self.waits_briefly = False  # after BUSY_MS without a lock, it leaves the wait to steps
         self.fallback_errors: tuple[str, ...] = ()  # the classes of SQLSTATEs that only steps may report
         self.accesses: list[tuple[int, Fragment]] = []  # for the statistics, unless the statements have these fragments
         self.lock_timeout_ms = 0  # this and the next two are as in `Execute`
@@ -51,10 +51,10 @@ class SingleRound:
     ) -> Attempt:
         """Returns the attempt that sends it. The arguments are those of `Attempt`."""
         wait_ms = self.lock_timeout_ms
-        if self.is_inline and self.needs_votes:  # its prepared shards block snapshot reads while another one waits
+        if self.waits_briefly:
             wait_ms = min(wait_ms or BUSY_MS, BUSY_MS)
         attempt = Attempt(txn, priority, self.parts, deadline, sender, validate, callback, lock_timeout_ms=wait_ms)
-        attempt.orders_errors = self.is_inline
+        attempt.orders_errors = self.orders_errors
         attempt.is_nonserializable = self.is_nonserializable
         attempt.probes = self.probes
         return attempt
@@ -64,6 +64,6 @@ class SingleRound:
         error = aborted.refusal.error
         if aborted.refusal.cause != RefusalCause.FAILED or error is None:
             return False
-        if error.sqlstate == LockNotAvailable.sqlstate and self.is_inline:
-            return self.needs_votes
+        if error.sqlstate == LockNotAvailable.sqlstate:
+            return self.waits_briefly
         return error == WOULD_WAIT or error.sqlstate.startswith(self.fallback_errors)

@@ -16,7 +16,8 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql.gather import duplicates, indexes, read_fragments, reads, rows
-from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.estimates import key_expressions
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
@@ -130,6 +131,24 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         ConstraintViolation.
         """
         return msgspec.structs.replace(self, read_rows=packed).run() is None
+
+    def as_guards(self) -> FragmentsByShard | None:
+        """Returns fragments that lock the parents of new children, and that their shards refuse if one is missing.
+
+        Returns None for any other check, and unless the foreign key names the parents by their primary key.
+        """
+        detail = self.constraint.detail
+        if self.reason != CheckReason.NEW_CHILDREN or not isinstance(detail, ForeignKeyDef):
+            return None
+        compared = sides_of(detail, self.child, self.parent)[1].compared
+        primary_key = key_expressions(self.parent.table, None)
+        keys: Tuples = _decode_keys(self.keys)
+        if sorted(compared) != sorted(primary_key) or len(keys) * len(compared) > read_fragments.MAX_VALUES:
+            return None
+        positions = [compared.index(expression) for expression in primary_key]
+        context = msgspec.structs.replace(self.context, row_mode=LockMode.KS)
+        ordered = [tuple([key[position] for position in positions]) for key in keys]
+        return read_fragments.expect_keys(context, self.parent.table, ordered)
 
     def _find_parents(self, parent: ForeignKeySide, keys: Tuples, columns: tuple[int, ...]) -> ReadPlan:
         """Returns the read of the parents with these keys, under the weakest lock that keeps these keys as they are.

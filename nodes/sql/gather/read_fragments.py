@@ -320,6 +320,29 @@ def by_keys(context: ReadContext, table: TableDef, keys: Tuples, projection: tup
     return read(context, table, keys, RowFilter(projection=projection)) if keys else {}
 
 
+def expect_keys(context: ReadContext, table: TableDef, keys: Tuples) -> FragmentsByShard:
+    """Returns fragments that lock the rows with these full keys, and fail with ExpectationFailed unless all exist.
+
+    The keys must differ from each other, and have at most MAX_VALUES values.
+    """
+    parts: FragmentsByShard = {}
+    for shard, (shard_keys, locks) in route(context, table, keys).items():
+        text = _key_search(table).text((len(shard_keys),))
+        params = [value for key in shard_keys for value in key]
+        fragment = Fragment(context.statement, text.sql, params, [(table.id, table.version)], locks, False)
+        fragment.snapshot_sql = text.snapshot_sql
+        fragment.condition = text.condition
+        fragment.point = len(params) <= MAX_KEYS_ON_LOOP
+        fragment.expect_rows = len(shard_keys)
+        parts[shard] = [fragment]
+    return parts
+
+
+@lru_cache(maxsize=MAX_CACHED_TABLES)
+def _key_search(table: TableDef) -> SearchSql:
+    return SearchSql(table, "SELECT 1 FROM ", [], 0, [key_expressions(table, None)], "", has_limit=False, tail="")
+
+
 def together(rounds: Sequence[FragmentsByShard]) -> FragmentsByShard:
     """Returns one round in which each shard runs its fragments of all these, in order."""
     parts: FragmentsByShard = {}

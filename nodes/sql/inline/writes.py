@@ -126,7 +126,6 @@ class InsertRun(PlanRun):
         self.preferred_shards: Collection[str] = ()  # for rows with a hidden key
         self.may_buffer = False
         self.buffered: list[tuple[TableDef, Row]] = []  # the index entries that it has left to the caller
-        self.added: list[Row] = []
         self._insert = inline_plan
         self._seed = seed
         self._operators = write_operators(gathered.plan, inline_plan)
@@ -158,8 +157,7 @@ class InsertRun(PlanRun):
 
     def steps(self, deltas: list[TableDelta]) -> list[FragmentsByShard]:
         """Returns the steps that write what `evaluate` has returned, and sets the `checks`."""
-        self.added = deltas[0].added
-        self.row_count = len(self.added)
+        self.row_count = len(deltas[0].added)
         self.checks = self._operators.checks(self.context, self.gathered.plan, deltas[0])
         written_now = deltas[:1]
         for delta in deltas[1:]:
