@@ -338,14 +338,15 @@ def test_a_select_that_has_written_under_a_key_repeats_its_answer() -> None:
 
 
 @pytest.mark.parametrize("rest", [ADD, f"BEGIN; {ADD}; COMMIT"])
-def test_a_query_with_several_transactions_names_none_of_them(rest: str) -> None:
+def test_a_query_that_waits_after_its_first_commit_has_answered_that_and_names_it_no_more(rest: str) -> None:
     with two_sessions() as (cluster, session, holder):
         holder.run(f"BEGIN; {ADD}")
         session.send(f"BEGIN; INSERT INTO t VALUES (9); COMMIT; {rest}")
         cluster.run(SECOND)
-        first, *later = [output.txn for output in session.outputs]
-        assert first
-        assert set(later) == {None}
+        first, answer, *later = session.outputs
+        assert first.txn
+        assert (b"COMMIT" in answer.data, answer.txn) == (True, "")
+        assert {output.txn for output in later}.isdisjoint({None, first.txn})
 
 
 # -- the end of a session
