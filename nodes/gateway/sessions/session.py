@@ -123,7 +123,8 @@ class SqlSession:
     def mark_active(self, sql: str, comment: str) -> None:
         """Notes that the statement `sql` begins. Its `comment` from sqlcommenter goes into its trace."""
         self.transactions.requester.comment = comment
-        self.channel.pass_on_commit()
+        if self.channel.has_committed:
+            self.channel.pass_on_commit()
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self._statement_at_ms = self._changed_at_ms

@@ -224,7 +224,7 @@ class Channel:
         In `INSERT …; COMMIT; INSERT …`, a client thus knows of the first transaction, and a failure concerns only the
         second. After `announce_any`, no answer need show what has committed, so that holds until `mark_idle`.
         """
-        if self.has_committed and self._announced is not None:
+        if self._announced is not None:
             self.has_committed = False
             self.running_txn = ""
             self._set_announced("")
