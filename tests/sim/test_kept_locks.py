@@ -235,6 +235,61 @@ def test_an_upsert_that_changes_nothing_keeps_no_lock_on_the_other_keys_that_it_
         assert stage.at_once(stage.c, f"INSERT INTO {table} VALUES (9, 9, 0)") == ["INSERT 0 1"]
 
 
+KEYS = (
+    "CREATE TABLE keyed (id int PRIMARY KEY, code int UNIQUE, data jsonb UNIQUE, n int DEFAULT 0)",
+    "INSERT INTO keyed VALUES (1, 1, '1'), (2, 2, '2')",
+)
+TRIGGER = (
+    "CREATE FUNCTION pass_on() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'",
+    "CREATE TRIGGER pass_on BEFORE INSERT OR UPDATE ON keyed FOR EACH ROW EXECUTE FUNCTION pass_on()",
+)
+
+
+@pytest.mark.parametrize("code", [(), TRIGGER])
+def test_an_upsert_waits_for_the_writer_of_another_key_only_if_it_stores_that_key(code: tuple[str, ...]) -> None:
+    with staged() as stage:
+        a, b, c = stage.a, stage.b, stage.c
+        c.run("; ".join([*KEYS, *code]))
+        a.run("INSERT INTO keyed VALUES (9, 9, '9')")
+        for row in (
+            "VALUES (1, 9, '9') ON CONFLICT (id)",
+            "SELECT 9, min(code), '9' FROM keyed ON CONFLICT (code)",
+        ):
+            assert stage.at_once(c, f"INSERT INTO keyed {row} DO UPDATE SET n = 1") == ["INSERT 0 1"]
+        skipped = "INSERT INTO keyed VALUES (1, 9, '9') ON CONFLICT ON CONSTRAINT keyed_pkey DO NOTHING"
+        assert stage.at_once(c, skipped) == ["INSERT 0 0"]
+        assert stage.waits(
+            b, "INSERT INTO keyed VALUES (1, 3, '9') ON CONFLICT (id) DO UPDATE SET data = excluded.data"
+        )
+        assert stage.waits(c, "INSERT INTO keyed VALUES (3, 9, '3') ON CONFLICT (id) DO NOTHING")
+        a.run("COMMIT")
+        assert (b.answers(), c.answers()) == (["23505"], ["23505"])
+
+
+def test_code_meets_the_duplicate_of_a_key_that_its_upsert_stores_only_for_a_while() -> None:
+    upsert = "INSERT INTO t VALUES (1, {}) ON CONFLICT (id) DO UPDATE SET code = excluded.code".format
+    with staged() as stage:
+        for first in (upsert(2), "DELETE FROM t WHERE id = 4; INSERT INTO t VALUES (4, 2) ON CONFLICT (id) DO NOTHING"):
+            assert stage.c.run(f"DO $$ BEGIN {first}; {upsert(7)}; DELETE FROM t WHERE id = 4; END $$") == ["23505"]
+        assert stage.c.run(f"DO $$ BEGIN {upsert(2)}; {upsert(7)}; END $$") == ["23505"]
+
+
+def test_repeatable_read_compares_its_rows_with_those_that_are_newer_than_its_snapshot() -> None:
+    with staged() as stage:
+        a, b, c = stage.a, stage.b, stage.c
+        exclusion = "EXCLUDE USING gist (room WITH =, days WITH &&)"
+        c.run("; ".join([*KEYS, f"CREATE TABLE booking (room int4range, days int4range, {exclusion})"]))
+        book = "INSERT INTO booking VALUES ('[1,1]', '{}')".format
+        b.run("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; TABLE keyed; SAVEPOINT s")
+        a.run(f"INSERT INTO keyed VALUES (9, 9, '9'); {book('[1,2]')}")
+        assert stage.waits(b, "INSERT INTO keyed VALUES (3, 3, '9.0')")
+        a.run("COMMIT")
+        assert b.answers() == ["23505"]
+        assert b.run(f"ROLLBACK TO s; {book('[2,3]')}") == ["ROLLBACK", "23P01"]
+        assert b.run(f"ROLLBACK TO s; {book('[5,6]')} RETURNING (SELECT count(*) FROM booking)")[1] == ["0"]
+        assert b.run("COMMIT; SELECT count(*) FROM booking") == ["COMMIT", ["2"], "SELECT 1"]
+
+
 def test_a_search_keeps_no_lock_on_a_row_that_is_gone_after_its_wait() -> None:
     with staged() as stage:
         stage.a.run("DELETE FROM plain WHERE id = 1")
@@ -348,7 +403,7 @@ def test_an_exclusion_waits_for_the_holder_of_its_key_despite_a_row_with_that_ke
         stage.c.run(book(1, "[1,2]"))
         stage.a.run("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")  # only this level keeps the lock of that search
         # The gateway cannot compute this id. So a first run inserts the row, and the key of its room is searched.
-        stage.a.run(f"{book('ascii(chr(1))', '[5,6]')} ON CONFLICT (id) DO UPDATE SET days = NULL WHERE false")
+        assert stage.a.run(f"{book('ascii(chr(1))', '[5,6]')} ON CONFLICT DO NOTHING") == ["INSERT 0 0"]
         assert stage.waits(stage.b, f"{book(2, '[5,6]')} ON CONFLICT DO NOTHING")
         assert stage.a.run(f"{book(3, '[5,6]')}; COMMIT") == ["INSERT 0 1", "COMMIT"]
         assert stage.b.answers() == ["INSERT 0 0"]

@@ -9,10 +9,9 @@ A schedule keeps clear of these differences, in which the store waits less or se
 
 - PostgreSQL keeps the lock of a row for which it has waited in vain. So such a transaction commits next.
 - The store runs a statement again after its wait. So no transaction inserts a key that it has deleted.
+- In PostgreSQL, the waiter for a lock of a released subtransaction does not notice a rollback to an outer savepoint.
+  So the holder commits next.
 - A duplicate in a unique index does not wait for a change of its row's other columns. The schedule then ends.
-
-The store waits more in one case: an upsert waits for the writers of all unique keys that it proposes. So no open
-transaction has the code PROPOSED.
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ STEPS = 40
 KEYS = (1, 2, 3, 4)  # the last one has no row at first
 PROPOSED = 9  # a code that upserts propose without storing it, and that others then want
 TIMED_OUT = ["55P03"]
+DUPLICATE = ["23505"]
 DEADLOCK = ["40P01"]
 
 # Each shape takes other ways through the store: the shards alone, inline plans, foreign keys, and code.
@@ -172,6 +172,7 @@ class Client:
     is_in_block: bool = False
     is_failed: bool = False
     must_commit: bool = False
+    has_released: bool = False  # a subtransaction within a savepoint
     savepoints: int = 0
     deleted: set[int] = field(default_factory=set)
 
@@ -210,7 +211,8 @@ class Schedule:
     def _draw(self, client: Client) -> Step:
         rng = self._rng
         back = Step(f"ROLLBACK TO s{rng.randint(1, max(1, client.savepoints))}")
-        if client.must_commit:
+        waiter = self._waiter
+        if client.must_commit or (client.has_released and waiter and client.theirs.pid in waiter.theirs.blockers()):
             return Step("COMMIT")
         if client.is_failed:
             return back if client.savepoints else Step("ROLLBACK")
@@ -250,6 +252,7 @@ class Schedule:
             Step(f"SELECT id FROM {table} WHERE {rows} ORDER BY id FOR UPDATE SKIP LOCKED"),
             Step(f"SELECT * FROM {table} ORDER BY id"),
             Step(f"SELECT pg_try_advisory_xact_lock({key % 2})"),
+            Step(f"INSERT INTO {table} VALUES ({new}, {PROPOSED}, 0)", passing=DUPLICATE),
         ]
         if not client.deleted & {key, other}:
             steps += [
@@ -264,8 +267,7 @@ class Schedule:
         if not client.deleted:
             existing = f"SELECT min(id), {PROPOSED}, 0 FROM {table} HAVING count(*) > 0"
             steps.append(Step(f"INSERT INTO {table} {existing} {on_conflict} WHERE false"))
-        if not client.is_in_block:
-            steps.append(Step(f"INSERT INTO {table} VALUES ({new}, {PROPOSED}, 0)"))
+            steps.append(Step(f"INSERT INTO {table} {existing} {on_conflict}"))
         if table in WITH_CHILDREN:
             steps += 2 * [
                 Step(f"INSERT INTO {table}_child VALUES ({new}, {key}, 0)"),
@@ -377,10 +379,12 @@ class Schedule:
         if sql in ("BEGIN", "COMMIT", "ROLLBACK"):
             client.is_in_block = sql == "BEGIN"
             client.must_commit = False
+            client.has_released = False
             client.savepoints = 0
             client.deleted.clear()
         elif command in ("SAVEPOINT", "ROLLBACK", "RELEASE"):
             client.savepoints = int(rest.rpartition("s")[2]) - (command == "RELEASE")
+        client.has_released |= client.savepoints > 0 and (command == "RELEASE" or answer[0] == ["done"])
         client.is_failed = client.is_in_block and answer[-1][0].isdigit()
 
     def _require(self, condition: bool, difference: str) -> None:

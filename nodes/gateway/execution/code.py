@@ -602,21 +602,30 @@ class CodeRunner:
         # A later run may write a row that this one has skipped. So only a snapshot spares it the wait for that row.
         if any(read.context.is_short for read in dependent_reads):
             await self._reads.choose_snapshot()
-        has_new_marks = False
-        for read, fetched in zip(dependent_reads, await self._add_rows(dependent_reads), strict=True):
-            if fetched is None or fetched.packed:
-                self._clock_readings = self._clock_readings[: run.readings_before_writes]
-                if read.context.may_lock_unchanged:
-                    has_new_marks |= self._marks.note_short(conflict_scan(self._rows.position_of(read.table.id)))
+        has_new_marks = await self._read_dependent(run, [read for read in dependent_reads if not read.finds_violations])
         for id in run.result.needed_tables:
             await self._write_whole_to_files(self._rows.position_of(id))
+        if not self._has_new_rows:
+            has_new_marks |= await self._read_dependent(
+                run, [read for read in dependent_reads if read.finds_violations]
+            )
         if not (run.may_have_secret_keys and (self._has_new_rows or not run.is_complete)):
-            await lock_dependent(self._reads, run.result, self._rows)
+            await lock_dependent(self._reads, run.result, self._rows, has_all_rows=not self._has_new_rows)
         self._count_run(self._has_new_rows or must_draw_again)
         will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table or preview is not None
         if will_differ or not run.is_complete:
             self._forget_lock_errors()
         return will_differ or has_new_marks or bool(run.chosen)
+
+    async def _read_dependent(self, run: CodeResult, plans: list[ReadPlan]) -> bool:
+        """Carries out these dependent reads of the run. Returns whether they have marked a further table."""
+        has_new_marks = False
+        for read, fetched in zip(plans, await self._add_rows(plans), strict=True):
+            if fetched is None or fetched.packed:
+                self._clock_readings = self._clock_readings[: run.readings_before_writes]
+                if read.context.may_lock_unchanged:
+                    has_new_marks |= self._marks.note_short(conflict_scan(self._rows.position_of(read.table.id)))
+        return has_new_marks
 
     def _count_run(self, has_missed_rows: bool) -> None:
         self._narrow_runs += int(has_missed_rows)

@@ -25,10 +25,11 @@ from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.reads import ReadPlan
 
 
-async def lock_dependent(reads: ShardReads, outcome: GatherResult, rows: GatheredRows) -> None:
+async def lock_dependent(reads: ShardReads, outcome: GatherResult, rows: GatheredRows, has_all_rows: bool) -> None:
     """Stands in for the dependent reads of those tables that `rows` has whole, if they are from a snapshot.
 
-    Raises `concurrent_update` if these reads might have found other rows.
+    Only a run that `has_all_rows` gets the locks of `ReadPlan.finds_violations`. Raises `concurrent_update` if these
+    reads might have found other rows.
     """
     searches = reads.snapshot_searches
     if searches is None or not rows.whole:
@@ -39,7 +40,7 @@ async def lock_dependent(reads: ShardReads, outcome: GatherResult, rows: Gathere
     for name in ["", *outcome.change_files]:
         part = await reads.read_file(name, GatherResult) if name else outcome
         for read in part.dependent_reads:
-            if rows.position_of(read.table.id) not in rows.whole:
+            if rows.position_of(read.table.id) not in rows.whole or (read.finds_violations and not has_all_rows):
                 continue
             if read.parents is not None:
                 child_tables.add(read.table.id)

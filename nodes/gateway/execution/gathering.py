@@ -295,7 +295,6 @@ class _Evaluation:
         for number, fetched in scans.items():
             rows.add(execution.plan.scans[number].table, fetched.packed)
         runs.work.scanned = [len(table_rows) for table_rows in rows.in_memory]
-        runs.work.marked_tables = list(execution.marks.by_table)
         if skipped := sum([fetched.skipped for fetched in scans.values()]):
             runs.work.gathered = after_skipping(execution.gathered, skipped)
 
@@ -328,8 +327,11 @@ class _Evaluation:
             await self._reader.add_missing(read_plans, set(), self._rows)
 
     async def _task(self) -> EvaluateGathered | EvaluateExternal:
-        self._runs.work.seq_states = (await self._execution.sequence_ranges()).starts
-        return self._rows.task(self._runs.work)
+        work = self._runs.work
+        work.context = self._execution.context
+        work.marked_tables = list(self._execution.marks.by_table)
+        work.seq_states = (await self._execution.sequence_ranges()).starts
+        return self._rows.task(work)
 
     async def _supply(self, outcome: GatherResult) -> EvaluateGathered | EvaluateExternal | None:
         """Gets the values of sequences that a run has lacked, or else the rows that its changes concern."""
@@ -350,12 +352,39 @@ class _Evaluation:
         if not needs_another:
             if outcome.locked or outcome.locked_files:
                 await self._lock_chosen(outcome)
-            needs_another = await self._reader.add_missing(outcome.dependent_reads, outcome.needed_tables, self._rows)
-            await lock_dependent(execution.reads, outcome, self._rows)
+            needs_another = await self._add_dependent_rows(outcome)
         if not needs_another and may_be_false(outcome.error):
             needs_another = await self._doubt_error(outcome)
         self._runs.note_files(outcome, is_last=not needs_another)
         return await self._task() if needs_another else None
+
+    async def _add_dependent_rows(self, outcome: GatherResult) -> bool:
+        """Reads the rows that the changes of a run concern, and returns whether another run must follow."""
+        execution = self._execution
+        first = [read for read in outcome.dependent_reads if not read.finds_violations]
+        last = [read for read in outcome.dependent_reads if read.finds_violations]
+        needs_another = await self._reader.add_missing(first, outcome.needed_tables, self._rows)
+        if last and not needs_another:
+            needs_another = await self._add_violating_rows(last)
+        await lock_dependent(execution.reads, outcome, self._rows, has_all_rows=not needs_another)
+        return needs_another
+
+    async def _add_violating_rows(self, reads: list[ReadPlan]) -> bool:
+        """Carries out reads that have `ReadPlan.finds_violations`, and returns whether another run must follow.
+
+        REPEATABLE READ must not show a run the rows that are newer than its snapshot. If it meets one, the next run
+        leaves the comparison to checks, which follow its writes. The reads keep their locks even so.
+        """
+        execution = self._execution
+        try:
+            return await self._reader.add_missing(reads, set(), self._rows)
+        except Conflict as error:
+            writer = execution.reads.access.writer
+            if writer is None or not (writer.repeatable_ts and is_concurrent_update(error.info)):
+                raise
+        execution.reads.start_over()
+        execution.context = msgspec.structs.replace(execution.context, compares_after_writes=True)
+        return True
 
     async def _doubt_error(self, outcome: GatherResult) -> bool:
         """Returns whether another run may avoid the error of this one, and prepares it."""

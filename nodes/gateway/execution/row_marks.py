@@ -115,7 +115,7 @@ class RowMarks:
         """Locks those of the `rows` that PostgreSQL has locked. Raises `concurrent_update` if one has changed since the
         snapshot.
 
-        After an error, or if ON CONFLICT may skip a row, it also locks all searched rows of the written tables. The
+        After an error, or with ON CONFLICT DO NOTHING, it also locks all searched rows of the written tables. The
         error or the conflict may be due to a row that another transaction is just deleting, and PostgreSQL does not
         say which row that is.
         """
@@ -126,7 +126,7 @@ class RowMarks:
             raise Restart(Reason.SNAPSHOT_UNFIT)  # a run in a new snapshot would repeat the setval
         wanted = self._touched_in(outcome)
         wanted += [_Rows(at, list(rows[at]), _Hold.LASTING) for at in self.by_table if at not in outcome.touched]
-        if outcome.error is not None or plan.skips_conflicts:
+        if outcome.error is not None or plan.may_do_nothing:
             hold = _Hold.SEARCHED if outcome.error is None else _Hold.LASTING
             wanted += [_Rows(at, list(rows[at]), hold) for at in plan.written if at in self._searched]
         if wanted != self._locked or self._already_locked:

@@ -296,7 +296,7 @@ class MemoryTables:
                 if table.has_hidden_key:
                     loader.assign_hidden_keys(table, candidates, self._work.seed)
                 candidates = [new for new in candidates if None not in rows.key_of(table, new.row)]
-                reads += changes.conflict_reads(
+                reads += changes.arbiter_reads(
                     self._work.context, self._plan, stored, as_changes(stored, [], candidates)
                 )
         finally:

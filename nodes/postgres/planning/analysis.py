@@ -704,6 +704,13 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
     return _explain(database, retargeted, "".join(indexes))
 
 
+def _has_parameters_in_conflict_target(query: Node) -> bool:
+    """Returns whether the values of parameters may choose further arbiters than the generic plan has."""
+    conflicts = [node for node in tree.walk(query) if node[""] == "ONCONFLICTEXPR"]
+    targets = [[conflict["arbiterElems"], conflict["arbiterWhere"]] for conflict in conflicts]
+    return any(node[""] == "PARAM" for node in tree.walk(targets))
+
+
 def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "", is_own: bool = False) -> Node:
     """Has PostgreSQL plan the text after running `ddl`, rolls back, and returns the plan's tree. A text that `is_own`
     gets neither the client's role nor its settings. Any other must have passed `describe`, and so is one statement.
@@ -750,6 +757,9 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
         ignores_session=ignores_session(gathered, nodes, loaded, database.names),
     )
     if gathered.resolves_conflicts:
+        if _has_parameters_in_conflict_target(typed.query):
+            keyed = [entry for at in gathered.written for entry in gathered.tables[at].with_indexes]
+            gathered = replace(gathered, arbiters=frozenset([entry.id for entry in keyed]))
         with suppress(Untranslatable):
             keys = InlinePlanner(typed.query, gathered, database.entry_of, database.names).plan_inserted_keys()
             gathered = replace(gathered, inserted_keys=keys)

@@ -29,12 +29,12 @@ from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, Recorder, has_one_
 from nodes.postgres.routines.versions import parse_versions
 from nodes.postgres.session import effects
 from nodes.sql import routines, tree
-from nodes.sql.gather import changes, rows
+from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.constraints import sides_of
 from nodes.sql.gather.nested import Executions, NestedPlanner, writes_in
 from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
-from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import EntryKind, MaterializedViewDef, TableDef
 from nodes.sql.tree import CmdType, Node
@@ -435,18 +435,22 @@ class Dependencies:
         reads = list[ReadPlan]()
         for number, (at, new) in enumerate(versions.items()):
             stored = plan.tables[at]
-            is_comparable = new and before and not self._work.is_dry_run and not stored.table.has_hidden_key
-            is_comparable = is_comparable and not self._discovery.has_previews
-            old = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_comparable else []
-            deltas = as_changes(stored, old, new)
-            keys = {rows.key_of(stored.table, fetched.row) for fetched in old}
-            deltas[stored.table.id].added = [
-                version.row for version in new if rows.key_of(stored.table, version.row) not in keys
-            ]
+            is_loaded = new and before and not self._work.is_dry_run
+            loaded = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_loaded else []
+            old = [] if stored.table.has_hidden_key or self._discovery.has_previews else loaded
             must_see = at in conflicting or self._would_show_going_on()
             only_skips = must_see and planner.operations.get(at) == {CmdType.CMD_INSERT}
-            resolving = replace(plan, resolves_conflicts=must_see, skips_conflicts=only_skips)
-            reads += changes.conflict_reads(context, resolving, stored, deltas)
+            of_writes = planner.arbiters.get(at, set())
+            arbiters = frozenset[int]().union(*of_writes)
+            resolving = replace(plan, resolves_conflicts=must_see, skips_conflicts=only_skips, arbiters=arbiters)
+            deltas = _new_keys(stored, old, new)
+            if must_see and not arbiters:
+                reads += changes.conflict_reads(context, resolving, stored.table, deltas.values())
+                continue
+            reads += changes.arbiter_reads(context, resolving, stored, deltas)
+            if arbiters and len(of_writes) == 1:
+                deltas = _new_keys(stored, old, _without_proposals(stored, arbiters, loaded, new))
+            reads += changes.violation_reads(context, resolving, stored, deltas, must_see)
         for reference in self._discovery.exact_references(plan) if result.error else ():
             child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
             wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}
@@ -489,6 +493,49 @@ class Dependencies:
         outcome.entries = list(
             dict.fromkeys(outcome.entries + [(entry.name, entry.id, entry.version) for entry in used + self._code])
         )
+
+
+def _new_keys(stored: IndexedTable, old: list[loader.FetchedRow], versions: list[loader.FetchedRow]) -> changes.Deltas:
+    """Returns changes that add the keys which these `versions` have, and the `old` rows do not."""
+    deltas = as_changes(stored, old, versions)
+    keys = {rows.key_of(stored.table, fetched.row) for fetched in old}
+    deltas[stored.table.id].added = [new.row for new in versions if rows.key_of(stored.table, new.row) not in keys]
+    return deltas
+
+
+def _without_proposals(
+    stored: IndexedTable, arbiters: frozenset[int], old: list[loader.FetchedRow], versions: list[loader.FetchedRow]
+) -> list[loader.FetchedRow]:
+    """Returns the `versions` without those that ON CONFLICT has certainly not inserted. All writes of the table must
+    have these `arbiters`.
+
+    An `old` row then stays as it is until a version conflicts with it. So the first version that has one of its keys
+    was only proposed. A later one may be its update.
+    """
+    if stored.table.has_hidden_key:
+        loader.assign_hidden_keys(stored.table, old, b"")
+    untouched = {key: number for number, fetched in enumerate(old) for key in _keys_in(stored, arbiters, fetched)}
+    touched = set[int]()
+    written = []
+    for version in versions:
+        met = {untouched[key] for key in _keys_in(stored, arbiters, version) if key in untouched}
+        if met <= touched:
+            written.append(version)
+        touched |= met
+    return written
+
+
+def _keys_in(stored: IndexedTable, arbiters: frozenset[int], fetched: loader.FetchedRow) -> list[tuple[object, ...]]:
+    """Returns those keys of a row in the `arbiters` whose equality proves a conflict, each after its arbiter's id."""
+    table = stored.table
+    keys: list[tuple[object, ...]] = []
+    if table.id in arbiters and not table.has_hidden_key:
+        keys.append((table.id, *rows.key_of(table, fetched.row)))
+    for index, entry in zip(stored.indexes, fetched.entries(table, stored.indexes), strict=True):
+        is_known = index.id in arbiters and not (index.job_id or index.calls_routine)
+        if is_known and entry is not None and not indexes.has_tie(index, entry):
+            keys.append((index.id, *indexes.parts_of(index, entry)))
+    return keys
 
 
 def _parsed(plan: str) -> Node:

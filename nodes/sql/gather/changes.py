@@ -11,7 +11,7 @@ update from a delete and an insert, which an undo must know (nodes/storage/sqlit
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
@@ -284,12 +284,11 @@ def _add_shown_values(index: TableDef, pieces: list[Piece], changes: Sequence[Ta
 def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:
     """Returns the reads of all rows that might have changed the outcome, had PostgreSQL seen them: rows with which
     a new one conflicts, and the children of parents that are gone."""
+    read_plans: list[ReadPlan] = []
+    for stored in [plan.tables[position] for position in plan.written]:
+        read_plans += arbiter_reads(context, plan, stored, changes)
+        read_plans += violation_reads(context, plan, stored, changes)
     context = ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows)
-    read_plans = [
-        read_plan
-        for position in plan.written
-        for read_plan in conflict_reads(context, plan, plan.tables[position], changes)
-    ]
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         children, parents = sides_of(key, child, parent)
@@ -328,24 +327,49 @@ def conflict_context(context: ReadContext, plan: GatherPlan) -> ReadContext:
     )
 
 
-def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
-    """Yields the reads of the rows with which the new rows of one table may conflict.
+def arbiter_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> list[ReadPlan]:
+    """Returns the reads of the rows that ON CONFLICT may find for the new rows of one table."""
+    arbiters = [keyed for keyed in stored.with_indexes if keyed.id in plan.arbiters]
+    return conflict_reads(context, plan, stored.table, [changes[keyed.id] for keyed in arbiters])
 
-    The engine refuses a duplicate by itself. So these are needed only for ON CONFLICT, or if different values can have
-    the same key in an index, as with hashes. PostgreSQL must then compare the rows.
+
+def violation_reads(
+    context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas, in_all_keys: bool = False
+) -> list[ReadPlan]:
+    """Returns the reads of the rows with which the written rows of one table may conflict, other than in an arbiter.
+
+    The engine refuses a duplicate by itself. So unless they are wanted `in_all_keys`, these are needed only if
+    different values can have the same key in an index, as with hashes. PostgreSQL must then compare the rows.
+    """
+    compared = [] if context.compares_after_writes else list(filter(_is_compared, stored.indexes))
+    wanted = [keyed for keyed in (stored.with_indexes if in_all_keys else compared) if keyed.id not in plan.arbiters]
+    read_plans = conflict_reads(context, plan, stored.table, [changes[keyed.id] for keyed in wanted])
+    for read_plan in read_plans:
+        read_plan.finds_violations = True
+    return read_plans
+
+
+def _is_compared(index: TableDef) -> bool:
+    detail = indexes.detail_of(index)
+    return not detail.is_lossless and detail.timing == ConstraintTiming.IMMEDIATE
+
+
+def conflict_reads(
+    context: ReadContext, plan: GatherPlan, table: TableDef, changes: Iterable[TableDelta]
+) -> list[ReadPlan]:
+    """Returns the reads of the rows that have the new unique keys of these `changes` of a table or its indexes.
 
     The keys are sorted, so that the gateway recognizes a read that it has made already (conflicts.py).
     """
-    table = stored.table
     context = conflict_context(context, plan)
-    if plan.resolves_conflicts and not table.has_hidden_key:
-        keys = [key_of(table, row) for row in in_key_order(table, changes[table.id].added)]
-        yield ReadPlan(context, table, read_fragments.by_keys(context, table, keys), "by key")
-    for index in stored.indexes:
-        detail = indexes.detail_of(index)
-        is_compared = not detail.is_lossless and detail.timing == ConstraintTiming.IMMEDIATE
-        if (plan.resolves_conflicts or is_compared) and not index.job_id:
-            yield with_same_keys(context, table, changes[index.id])
+    read_plans = []
+    for delta in changes:
+        if delta.table.id != table.id:
+            read_plans += [] if delta.table.job_id else [with_same_keys(context, table, delta)]
+        elif not table.has_hidden_key:
+            keys = [key_of(table, row) for row in in_key_order(table, delta.added)]
+            read_plans.append(ReadPlan(context, table, read_fragments.by_keys(context, table, keys), "by key"))
+    return read_plans
 
 
 def with_same_keys(context: ReadContext, table: TableDef, entries: TableDelta) -> ReadPlan:
@@ -394,10 +418,12 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
 def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
     """Returns the checks that the changes need once they are written. Raises ConstraintViolation for MATCH FULL."""
     needed = []
+    compares = context.compares_after_writes
     context = ReadContext(context.statement, context.shards)
     for stored in (plan.tables[position] for position in plan.written):
         for index in stored.indexes:
-            if indexes.detail_of(index).timing != ConstraintTiming.IMMEDIATE and not index.job_id:
+            is_deferrable = indexes.detail_of(index).timing != ConstraintTiming.IMMEDIATE
+            if (is_deferrable or (compares and _is_compared(index))) and not index.job_id:
                 check = ConstraintCheck(context, index, stored, stored, b"", database=plan.context.database)
                 check.shows_key = index.id in plan.shown_keys
                 needed += check.with_keys(_unique_keys(changes[index.id]))

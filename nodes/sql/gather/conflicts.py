@@ -31,7 +31,7 @@ def expected_reads(context: ReadContext, plan: GatherPlan, keys: InsertedKeys, v
     deltas = {table.id: TableDelta(table, added=[row for row in new_rows if None not in rows.key_of(table, row)])}
     for position, index in enumerate(stored.indexes):
         deltas[index.id] = TableDelta(index, added=_entries(table, index, new_rows) if position in keys.indexes else [])
-    return [read_plan for read_plan in changes.conflict_reads(context, plan, stored, deltas) if read_plan.parts]
+    return [read_plan for read_plan in changes.arbiter_reads(context, plan, stored, deltas) if read_plan.parts]
 
 
 def _entries(table: TableDef, index: TableDef, new_rows: list[Row]) -> list[Row]:

@@ -93,6 +93,7 @@ class NestedPlanner(GatherPlanner):
         self.versions: dict[int, list[Row]] | None = None  # by table, the rows that the run has written, if known
         self.offers_all_rows = self.has_upserts = self.joins_written_rows = False
         self.operations: dict[int, set[str]] = {}
+        self.arbiters: dict[int, set[frozenset[int]]] = {}  # by table, the `GatherPlan.arbiters` of each of its writes
         self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
         self.readings_before: list[int] = []
@@ -113,6 +114,7 @@ class NestedPlanner(GatherPlanner):
                 operations.add(node["operation"])
                 if node["onConflictAction"] == OnConflictAction.ONCONFLICT_UPDATE:
                     operations.add(CmdType.CMD_UPDATE)
+                self.arbiters.setdefault(self._table_index(table), set()).add(self._arbiters_of(table, node))
                 self.has_upserts |= node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE
                 self._assigned |= {(self._table_index(table), column) for column in assigned_columns(table, node)}
         for position in map(self._table_index, refreshed):

@@ -80,14 +80,15 @@ class GatherPlanner:
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned, self.plan.scans)
         collector.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
-        self.write_to(
-            [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
-        )
+        targets = [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
+        self.write_to(targets)
         on_conflict = {node["onConflictAction"] for node in writes} - {OnConflictAction.ONCONFLICT_NONE}
         self.amend(
             resolves_conflicts=bool(on_conflict),
             skips_conflicts=bool(on_conflict) and not any(node["onConflictWhere"] for node in writes),
             only_adds_rows=len(writes) == 1 and on_conflict == {OnConflictAction.ONCONFLICT_NOTHING},
+            arbiters=frozenset().union(*map(self._arbiters_of, targets, writes, strict=True)),
+            may_do_nothing=OnConflictAction.ONCONFLICT_NOTHING in on_conflict,
             may_replace_rows=len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes),
         )
         self._add_sequences(statement["planTree"], nodes, loaded)
@@ -203,6 +204,20 @@ class GatherPlanner:
             message = f"permission denied for table {table.name if table else 'of the system'}"
             raise BadRequest(message, sqlstate="42501")
         return table
+
+    def _arbiters_of(self, table: TableDef, write: Node) -> frozenset[int]:
+        """Returns the `GatherPlan.arbiters` of a MODIFYTABLE node. These are all keys of the table if ON CONFLICT has
+        no target, or one that the catalog does not know.
+        """
+        if write["onConflictAction"] == OnConflictAction.ONCONFLICT_NONE:
+            return frozenset()
+        all_ids = frozenset([keyed.id for keyed in self.plan.tables[self._table_index(table)].with_indexes])
+        ids = set()
+        for index in [self._entry_of(str(id)) for id in tree.numbers(write["arbiterIndexes"])]:
+            if index is None or not (index.id in all_ids or indexes.detail_of(index).is_primary):
+                return all_ids
+            ids.add(index.id if index.id in all_ids else table.id)
+        return frozenset(ids) or all_ids
 
     def write_to(self, targets: list[TableDef]) -> None:
         """Sets the plan's written tables and their foreign keys. They include the tables that actions such as CASCADE

@@ -26,6 +26,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     is_short: bool = False  # the statement relies on these rows only until it ends (`Lock.is_short`)
     is_optional: bool = False  # it only needs to know that they exist (`Lock.is_optional`)
     may_lock_unchanged: bool = False  # ON CONFLICT DO UPDATE may lock these rows, and yet leave them as they are
+    compares_after_writes: bool = False  # checks replace the reads that have `ReadPlan.finds_violations`
 
     @property
     def mode(self) -> LockMode:

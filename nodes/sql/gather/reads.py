@@ -65,6 +65,9 @@ class ReadPlan(msgspec.Struct, array_like=True):
 
     If it `finds_children` of a foreign key, no new one can appear while their parents are locked. They are locked
     already, or else by the read of the `parents` (nodes/gateway/execution/shard_reads.py).
+
+    If it `finds_violations`, a row that it finds can only make the statement fail. It waits until a run has had all
+    other rows, because a row that ON CONFLICT skips or updates after all must not wait for the writers of its keys.
     """
 
     context: ReadContext
@@ -84,6 +87,7 @@ class ReadPlan(msgspec.Struct, array_like=True):
     is_index_only: bool = False  # the reader wants the entries of the index, and not their rows
     unbuilt: BuildFragments | None = None
     finds_children: bool = False
+    finds_violations: bool = False
     parents: ReadPlan | None = None
 
 

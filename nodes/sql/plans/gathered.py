@@ -21,6 +21,10 @@ class IndexedTable(msgspec.Struct, array_like=True, frozen=True):
     table: TableDef
     indexes: list[TableDef] = []
 
+    @property
+    def with_indexes(self) -> list[TableDef]:
+        return [self.table, *self.indexes]
+
 
 class EqualityFilter(msgspec.Struct, array_like=True, frozen=True):
     """Says that a scan only needs rows in which the engine's expression `compared` has one of some values.
@@ -289,6 +293,7 @@ class GatherPlan(msgspec.Struct, array_like=True, dict=True, frozen=True):
       the result of a SELECT.
     - It `resolves_conflicts` if it has ON CONFLICT. It `skips_conflicts` if a conflicting row that it does not update
       needs no lock, which holds unless DO UPDATE has a WHERE. It `only_adds_rows` if its only write has DO NOTHING.
+      `arbiters` has the ids of the tables and the indexes in whose keys ON CONFLICT looks for a row.
     - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
     - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
@@ -335,6 +340,8 @@ class GatherPlan(msgspec.Struct, array_like=True, dict=True, frozen=True):
     loaded_columns: dict[int, tuple[int, ...]] = {}
     ignores_session: bool = False  # see nodes/postgres/planning/session_use.py
     inserted_keys: InsertedKeys | None = None
+    arbiters: frozenset[int] = frozenset()
+    may_do_nothing: bool = False  # one of its writes has ON CONFLICT DO NOTHING
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
