@@ -312,11 +312,10 @@ class InteractiveTxn:
         if outage is not None and not all(state.bound.reads_only for state in states):
             raise StoreError.of(outage)
         access.allows_buffering = _allows_buffering(statements, states[0].bound)
-        self.session.is_nonserializable = statements[0].isolation is not Isolation.SERIALIZABLE
+        access.note_locking(statements[0])
         access.repeatable_ts = 0 if reads_latest else self._repeatable_ts
         try:
             if access.buffered and not access.allows_buffering:
-                self.session.lock_timeout_ms = statements[0].lock_timeout_ms
                 await access.flush(deadline)
             if states[0].bound.kind != PlanKind.DDL:
                 return await run.run(access, self._now_us, self._on_planned, partial(replay, self._begin_ddl))

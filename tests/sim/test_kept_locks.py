@@ -168,15 +168,85 @@ def test_a_failed_exception_block_waits_for_its_rows_and_gives_them_back() -> No
         assert stage.at_once(stage.c, "INSERT INTO t VALUES (7, 7, 0), (8, 8, 0)") == ["INSERT 0 2"]
 
 
+def test_a_failed_exception_block_gives_back_its_table_locks() -> None:
+    block = """DO $$ BEGIN
+        BEGIN LOCK part; EXCEPTION WHEN raise_exception THEN END;
+        LOCK child IN SHARE MODE;
+        BEGIN LOCK child, plain; UPDATE plain SET n = 1 WHERE id = 1; RAISE 'given up';
+        EXCEPTION WHEN raise_exception THEN UPDATE plain SET n = 2 WHERE id = 2; END;
+    END $$"""
+    with staged() as stage:
+        stage.a.run("UPDATE plain SET n = 1 WHERE id = 5")
+        assert stage.waits(stage.b, block)
+        stage.a.run("COMMIT; BEGIN")
+        assert stage.b.answers() == ["DO"]
+        assert (stage.locked("plain"), stage.locked("part"), stage.locked("child")) == ([2], [2, 3], [1])
+        assert stage.at_once(stage.c, "SELECT FROM child FOR SHARE")[-1] == "SELECT 1"
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", long("REPEATABLE READ")])
+def test_code_that_catches_a_lock_error_waits_for_no_writer_of_what_it_only_reads(level: str) -> None:
+    block = """DO $$ BEGIN
+        PERFORM FROM t WHERE id = 2 FOR UPDATE NOWAIT;
+        BEGIN PERFORM FROM t WHERE id + 0 = 1 FOR UPDATE NOWAIT;
+        EXCEPTION WHEN lock_not_available THEN {}; END;
+    END $$""".format
+    with staged() as stage:
+        stage.a.run(f"{ADD(1)}; DELETE FROM part WHERE id = 3")
+        stage.b.run(f"SET TRANSACTION ISOLATION LEVEL {level}")
+        assert stage.at_once(stage.c, block("RAISE division_by_zero")) == ["22012"]
+        count = "UPDATE plain SET n = (SELECT count(*) FROM part, t WHERE t.n = 0) WHERE id + 0 = 2"
+        assert stage.at_once(stage.b, block(count)) == ["DO"]
+        stage.a.run("ROLLBACK")
+        assert (stage.locked(), stage.locked("plain"), stage.locked("part")) == ([2], [2], [])
+        assert stage.b.run("SELECT max(n) FROM plain") == [["12"], "SELECT 1"]
+
+
 @pytest.mark.long
-def test_code_that_catches_a_lock_error_keeps_no_lock_on_what_it_has_read() -> None:
-    block = """DO $$ BEGIN PERFORM FROM t WHERE id = 1 FOR UPDATE NOWAIT;
-        EXCEPTION WHEN lock_not_available THEN
-        UPDATE plain SET n = (SELECT count(*) FROM part) WHERE id + 0 = 2; END $$"""
+def test_code_catches_the_timeout_of_a_row_that_it_updates() -> None:
+    block = f"DO $$ BEGIN {ADD(2)}; BEGIN {ADD(1)}; EXCEPTION WHEN lock_not_available THEN {ADD(3)}; END; END $$"
     with staged() as stage:
         stage.a.run(ADD(1))
-        assert stage.b.run(block) == ["DO"]
-        assert (stage.locked("plain"), stage.locked("part")) == ([2], [])
+        assert stage.b.run(f"SET lock_timeout = 20; {block}") == ["SET", "DO"]
+        assert stage.b.run("SELECT id FROM t WHERE n = 1 ORDER BY id") == [["2"], ["3"], "SELECT 2"]
+
+
+def test_a_trigger_that_refreshes_a_view_keeps_only_the_lock_of_that_view() -> None:
+    with staged() as stage:
+        a, b, c = stage.a, stage.b, stage.c
+        c.run(
+            """CREATE TABLE own (id int PRIMARY KEY);
+            CREATE MATERIALIZED VIEW total AS SELECT count(*), (SELECT sum(n) FROM plain) FROM own;
+            CREATE FUNCTION renew() RETURNS trigger LANGUAGE plpgsql AS
+                'BEGIN REFRESH MATERIALIZED VIEW total; RETURN NULL; END';
+            CREATE TRIGGER renew AFTER INSERT ON own EXECUTE FUNCTION renew()"""
+        )
+        assert a.run("INSERT INTO own VALUES (1)") == ["INSERT 0 1"]
+        assert stage.waits(b, "INSERT INTO own VALUES (2)")
+        assert stage.at_once(c, "UPDATE plain SET n = 5 WHERE id = 1") == ["UPDATE 1"]
+        a.run("COMMIT; BEGIN")
+        assert b.answers() == ["INSERT 0 1"]
+        assert b.run("COMMIT; TABLE total") == ["COMMIT", ["2", "5"], "SELECT 1"]
+        # This refresh changes no row, so only the lock of the view makes the next one wait.
+        assert a.run("INSERT INTO own SELECT 3 WHERE false") == ["INSERT 0 0"]
+        assert stage.waits(b, "INSERT INTO own SELECT 3 WHERE false")
+
+
+def test_code_calls_setval_only_once_it_has_seen_what_the_holder_of_its_lock_wrote() -> None:
+    block = """DO $$ BEGIN
+        PERFORM FROM t WHERE id = 1 FOR UPDATE;
+        PERFORM setval('s', 100) FROM plain WHERE id = 1 AND n = 0;
+        PERFORM count(*) FROM part;
+    END $$"""
+    with staged() as stage:
+        stage.c.run("CREATE SEQUENCE s")
+        holder = SimServer(stage.cluster, 1).connect()
+        holder.run("BEGIN; DELETE FROM part")
+        stage.a.run("SELECT FROM t WHERE id = 1 FOR UPDATE")
+        assert stage.waits(stage.b, block)
+        stage.a.run("UPDATE plain SET n = 1; COMMIT")
+        assert stage.b.answers() == ["DO"]
+        assert stage.c.run("SELECT nextval('s')") == [["1"], "SELECT 1"]
 
 
 # -- writes that change nothing

@@ -14,7 +14,7 @@ import pytest
 
 from nodes.core import locks
 from nodes.core.txn.messages import concurrent_update
-from nodes.gateway.execution import access, gathering
+from nodes.gateway.execution import access, gathering, isolation
 from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution import external
@@ -212,11 +212,49 @@ def test_a_large_write_whose_trigger_reads_runs_again_only_until_it_has_its_lock
         assert refresh.call_count == 1
 
 
+SKIPPING = "SELECT id FROM big WHERE to_jsonb(id) <= '3' FOR UPDATE SKIP LOCKED"
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        long(
+            f"WITH chosen AS ({SKIPPING}) INSERT INTO big SELECT id, NULL, (SELECT count(*) FROM chosen)"
+            " FROM generate_series(10, 60) id ON CONFLICT (id) DO NOTHING"
+        ),
+        f"DO $$ BEGIN PERFORM count(*) FROM ({SKIPPING}) AS chosen; END $$",
+        long(
+            f"DO $$ BEGIN IF (SELECT sum(n) FROM big) < 9 THEN PERFORM count(*) FROM ({SKIPPING}) AS s; END IF; END $$"
+        ),
+    ],
+)
+def test_skip_locked_over_a_whole_table_keeps_only_the_locks_of_its_rows(sql: str) -> None:
+    with staged() as stage:
+        stage.a.run("DELETE FROM big WHERE id = 2")
+        stage.b.send(sql)
+        stage.cluster.run(SECOND // 2)
+        stage.a.run("COMMIT")
+        assert stage.b.answers()[-1] in ("INSERT 0 0", "DO")
+        assert stage.at_once(stage.c, "INSERT INTO big VALUES (100, NULL, 0)") == ["INSERT 0 1"]
+        assert stage.locked("big") == [1, 3]
+
+
 # -- searches under short locks
 
 
 @pytest.mark.long
-def test_a_write_with_setval_keeps_only_the_locks_of_its_rows() -> None:
-    with staged("CREATE SEQUENCE s", "GRANT ALL ON SEQUENCE s TO PUBLIC") as stage:
-        assert stage.a.run("UPDATE big SET n = setval('s', 7) WHERE id + 0 = 2") == ["UPDATE 1"]
+def test_a_write_whose_rows_keep_changing_keeps_only_the_locks_of_these() -> None:
+    with staged() as stage, patch.object(isolation, "MAX_SNAPSHOTS", 1):
+        stage.a.run("UPDATE big SET n = 1 WHERE id = 2")
+        assert stage.waits(stage.b, "UPDATE big SET n = n + 1 WHERE id + 0 = 2")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["UPDATE 1"]
         assert stage.locked("big") == [2]
+
+
+@pytest.mark.long
+def test_a_write_with_setval_waits_only_for_its_own_rows() -> None:
+    with staged("CREATE SEQUENCE s", "GRANT ALL ON SEQUENCE s TO PUBLIC") as stage:
+        stage.b.run("UPDATE big SET n = 1 WHERE id = 9")
+        assert stage.at_once(stage.a, "UPDATE big SET n = setval('s', 7) WHERE id + 0 = 2") == ["UPDATE 1"]
+        assert stage.locked("big") == [2, 9]

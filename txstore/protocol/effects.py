@@ -54,6 +54,7 @@ class EffectKind(StrEnum):
     # It stops in the same way at a statistics view, and names a `RowSet` (docs/architecture/sql.md#statistics-views).
     NEEDS_ROWS = "needs rows"
     SLEEP = "sleep"  # has the seconds of all calls of pg_sleep so far; the gateway waits, and no session gets this
+    TABLE_LOCK = "table lock"  # names a table and the mode of its LOCK TABLE; no session gets this either
 
 
 class AdvisoryMode(StrEnum):

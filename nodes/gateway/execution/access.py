@@ -54,7 +54,7 @@ from nodes.sql.schema import NO_LAYER, CatalogLayer, ConstraintTiming, SequenceS
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol import notifications
 from txstore.protocol.effects import Effect, EffectKind, compacted
-from txstore.protocol.requests import StatementContext
+from txstore.protocol.requests import Isolation, Statement, StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # This fragment tests whether a shard's leader still leads. No table has the id 0, so the shard refuses it as stale, but
@@ -641,6 +641,11 @@ class LockingAccess(ShardAccess):
     def keep_spool(self, directory: str) -> None:
         self.spools.append(directory)
 
+    def note_locking(self, statement: Statement) -> None:
+        """Lets the following steps wait and lock as the statement's timeout and isolation level say."""
+        self.session.lock_timeout_ms = statement.lock_timeout_ms
+        self.session.is_nonserializable = statement.isolation is not Isolation.SERIALIZABLE
+
     def note_context(self, context: StatementContext) -> None:
         """Remembers the session's temporary schema, if it has one, for the ON COMMIT actions."""
         if context.temp_schema:
@@ -802,8 +807,8 @@ class LatestAccess(ShardAccess):
 
 
 class ShortLockAccess(ShardAccess):
-    """Serves the searches of a statement for which no snapshot will do. They read the latest rows, and hold off their
-    writers until the statement ends.
+    """Serves the searches of a statement whose snapshots keep being outdated. They read the latest rows, and hold off
+    their writers until the statement ends.
     """
 
     def __init__(self, locking: LockingAccess) -> None:
@@ -852,13 +857,14 @@ class TxnSnapshotAccess(ShardAccess):
     Those writes are in the memory of the shards' leaders, so a fragment that may meet them runs as a step. A snapshot
     read without SQL precedes it, and waits for the transactions that may commit below the timestamp.
 
-    `isolation.SnapshotSearch` must `refresh` it in the end if it `has_several_queries`. If it `has_sought_conflicts`,
-    a duplicate that this has missed is a reason for that too.
+    `isolation.SnapshotSearch` must `settle` it in the end, which matters if it `is_shared` by several statements, or if
+    code `has_several_queries`. If it `has_sought_conflicts`, a duplicate that this has missed needs a `refresh` too.
     """
 
     def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
         self._snapshot = snapshot
         self.locking = locking
+        self.is_shared = False
         self.has_several_queries = False
         self.has_sought_conflicts = False
         self._locks_gained = locking.locks_gained
@@ -917,6 +923,15 @@ class TxnSnapshotAccess(ShardAccess):
     def has_gained_locks(self) -> bool:
         """Returns whether the statement has got a lock that it did not have before this snapshot."""
         return self.locking.locks_gained > self._locks_gained
+
+    async def settle(self, reads: ReadRouter, user: int, deadline: int) -> None:
+        """Under READ COMMITTED, calls `refresh` if several queries have read the snapshot, and have got new locks.
+
+        Call it once these queries have all the locks that they have asked for.
+        """
+        if (self.is_shared or self.has_several_queries) and self.has_gained_locks and not self.locking.repeatable_ts:
+            await self.refresh(SnapshotAccess(reads, user), deadline)
+        self.has_several_queries = False
 
     async def refresh(self, fresh: SnapshotAccess, deadline: int, tables: Collection[int] = ()) -> None:
         """Raises `concurrent_update` unless its reads would have found the same rows in the `fresh` snapshot. With the

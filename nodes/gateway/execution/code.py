@@ -34,13 +34,13 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
-from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.dependent_locks import lock_dependent
 from nodes.gateway.execution.effects import extended_raw
 from nodes.gateway.execution.expected_rows import read_expected
 from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
 from nodes.gateway.execution.postgres_runs import PostgresRuns
-from nodes.gateway.execution.row_marks import conflict_scan, lock_chosen
+from nodes.gateway.execution.row_marks import conflict_scan, lock_chosen, lock_table
 from nodes.gateway.execution.row_set import MAX_IN_MEMORY_BYTES, GatheredRows
 from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.services import Services
@@ -61,7 +61,7 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
-from nodes.sql.locks import RowLocks, WaitPolicy
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.gathered import GatherPlan, Scan, TriggerEvent
 from nodes.sql.plans.kinds import PlanKind
@@ -136,7 +136,8 @@ class CodeRunner:
         # This has the rows that SKIP LOCKED could choose in the last run.
         self._unlocked: dict[int, tuple[Scan, list[bytes]]] = {}
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
-        self._may_catch_lock_errors = False
+        self._locks_each_scan = False  # see `_lock_marked`
+        self._short_table_locks: dict[str, TableLockRequest] = {}  # by their keys; an EXCEPTION block may release them
         self._scan_count = 0  # of all runs, without a scan for its own rows that was read before them
         self._has_all_own_rows = False  # each key that it names has a row
         self._searches_by_key = searches_by_key  # see `isolation.search_by_key`
@@ -189,11 +190,6 @@ class CodeRunner:
                 if len(profiles) > MAX_PROFILES:
                     del profiles[next(iter(profiles))]
             return outcome
-        except LockNotAvailable:
-            if self._may_catch_lock_errors and self._reads.searches is not None:
-                # Only a scan that locks can pass the error to its own statement.
-                raise Restart(Reason.SNAPSHOT_UNFIT) from None
-            raise
         finally:
             if self._is_external:
                 self._rows.delete_files()
@@ -351,6 +347,8 @@ class CodeRunner:
         self._require_writing(run.writes_at_once)
         self._limit_lock_waits(run.lock_timeout_ms)
         has_new_marks = self._follow_search(run)
+        if not run.may_have_secret_keys:
+            await self._lock_refreshed(run, is_short=True)  # writers would otherwise deadlock on their intention locks
         has_missed_rows = await self._read_more(run)
         has_guessed_wrong = await self._drop_expected()
         if has_missed_rows or has_guessed_wrong or not run.is_complete or has_new_marks:
@@ -377,7 +375,9 @@ class CodeRunner:
             return True
         if run.checks_constraints:
             await self._check_earlier_statements()
-        await self._runs.lock_marked(outcome)
+        await self._lock_refreshed(run, is_short=self._bound.is_explained)
+        if not await self._lock_marked(run):
+            return True
         with self._execution.inherit_priority():
             ranges = await self._execution.sequence_ranges()
             is_extended = await ranges.extend_if_exhausted(outcome.seq_states, discovery.is_replayed)
@@ -421,13 +421,13 @@ class CodeRunner:
         for table in run.upserted:  # a conflict with a row that a scan has found causes no dependent read
             if self._rows.in_memory[table] or self._rows.files[table]:
                 self._marks.note_short(conflict_scan(table))
-        self._may_catch_lock_errors = run.may_catch_lock_errors
         if (searches := self._reads.snapshot_searches) is not None:
             searches.has_several_queries |= run.has_nested_scans
             searches.has_sought_conflicts |= self._discovery.is_bulk or self._discovery.reads_whole_tables
+            searches.has_sought_conflicts |= bool(run.refreshed)
         # A snapshot will not do if the changes are written later (replay.py), because the run does not report which
-        # rows it locks. Nor will it for the refresh of a view.
-        if self._discovery.is_replayed or run.refreshes:
+        # rows it locks.
+        if self._discovery.is_replayed:
             self._marks.require_range_locks()
         return any(
             self._rows.in_memory[table]
@@ -477,6 +477,7 @@ class CodeRunner:
         access = self._writer
         if outcome.error is not None and run.notices:
             outcome.error.detail[NOTICES] = run.notices
+        await self._keep_table_locks(outcome)
         with self._execution.inherit_priority():
             ranges = await self._execution.sequence_ranges()
             # A statement that has only stopped keeps its values for its next run.
@@ -524,28 +525,62 @@ class CodeRunner:
             self._execution.ranges.lock_timeout_ms = self._gathered.lock_timeout_ms
 
     async def _lock_table(self, request: TableLockRequest) -> bool:
-        """Carries out a LOCK TABLE of the code. Returns whether the lock is granted; only NOWAIT can make that False.
-
-        It locks the first shard before the others. Otherwise two requests could each get some of the shards, and
-        deadlock.
-        """
+        """Carries out a LOCK TABLE of the code. Returns whether it is granted; only NOWAIT can make that False."""
         self._require_writing(request.mode != ACCESS_SHARE)
-        access = self._writer
         table = request.table
-        if table is None or self._bound.is_explained or access is None:
+        if table is None or self._bound.is_explained or self._writer is None:
             return True  # a snapshot keeps its tables without a lock
-        lock = request.lock_on(table)
-        fragment = replace(NO_OP, tables=[(table.id, table.version)], locks=[lock])
-        fragment.rows = RowLocks(lock.mode, WaitPolicy.NOWAIT, 0) if request.is_nowait else None
-        shards = self._gateway.host.shards.names
         try:
-            for names in filter(None, [shards[:1], shards[1:]]):
-                await access.run({name: [fragment] for name in names}, self._reads.deadline)
+            await lock_table(self._reads, table, request.lock_on(table), request.is_nowait)
         except LockNotAvailable:
             if not request.is_nowait:
                 raise
             return False
+        if request.may_be_released and self._writer.session.is_nonserializable:
+            self._short_table_locks[request.key] = request
         return True
+
+    async def _keep_table_locks(self, outcome: GatherResult) -> None:
+        """Makes those short locks of LOCK TABLE last that the run still has at its end, and drops its reports."""
+        held = {effect.name for effect in outcome.effects if effect.kind == EffectKind.TABLE_LOCK}
+        outcome.effects = [effect for effect in outcome.effects if effect.kind != EffectKind.TABLE_LOCK]
+        for key in sorted(held & self._short_table_locks.keys()):
+            await self._lock_table(replace(self._short_table_locks[key], is_nowait=False, may_be_released=False))
+
+    async def _lock_refreshed(self, run: CodeResult, is_short: bool) -> None:
+        """Locks the whole tables that triggers have refreshed or truncated, so that two cannot mix their rows."""
+        for table in run.refreshed:
+            await self._marks.hold_table(self._plan, Scan(table, writes=True), is_short)
+
+    async def _lock_marked(self, run: CodeResult) -> bool:
+        """Locks the rows that the run has locked, and returns whether it has got them.
+
+        If it has not, the code may catch that error, but only in the nested statement that wanted the row. So from then
+        on, each scan locks its rows as soon as it has found them, until the statement ends.
+        """
+        if self._locks_each_scan and run.result.error is not None:
+            return True  # that error would ask for all rows, even for those whose failed lock has led to it
+        try:
+            await self._runs.lock_marked(run.result)
+        except LockNotAvailable:
+            if self._locks_each_scan or not run.may_catch_lock_errors or self._reads.searches is None:
+                raise
+            self._locks_each_scan = True
+            self._discovery.known = self._known = set()
+            self._marks.start_over()
+            self._reads.start_over()
+            return False
+        return True
+
+    async def _hold_found(self, scan: Scan, fetched: Fetched | None) -> None:
+        """Locks what a scan has found, if it `_locks_each_scan`. None stands for its whole table."""
+        wants_locks = (scan.writes or scan.has_row_mark) and scan.wait != WaitPolicy.SKIP_LOCKED
+        if not (self._locks_each_scan and wants_locks) or self._unlocked_reads is not None:
+            return
+        if fetched is None:
+            await self._marks.hold_table(self._plan, scan)
+        elif fetched.packed:
+            await self._marks.hold_rows(self._plan, self._execution.context, scan, fetched.packed)
 
     def _pass_lock_error(self, run: CodeResult, planning: int, error: LockNotAvailable) -> None:
         """Passes the failure to lock a scan's rows on to the code, which may catch it. Raises it if the code cannot.
@@ -736,6 +771,7 @@ class CodeRunner:
             numbers = [number for number in round_scans if self._plan.scans[number].planning == planning]
             plans = [await self._read_plan(number, by_scan) for number in numbers]
             for number, fetched in zip(numbers, await self._add_rows(plans), strict=True):
+                await self._hold_found(self._plan.scans[number], fetched)
                 if fetched is not None:
                     by_scan[number] = fetched
                     self._offer_unlocked(number, fetched)
@@ -796,7 +832,7 @@ class CodeRunner:
             return [(await self._add_rows([plan]))[0] for plan in plans]
         if all_fetched is None:
             await self._write_whole_to_files(tables[0])
-            self._require_locks_of(plans)
+            await self._hold_skipped_tables(plans)
             return [None]
         by_plan = dict(zip(wanted, all_fetched, strict=True))
         for table in dict.fromkeys(tables):
@@ -806,17 +842,17 @@ class CodeRunner:
                 if tables[number] == table and not plans[number].context.defers_locks
             ]
             await self._keep(table, [packed for fetched in of_table for packed in fetched.packed])
-        self._require_locks_of(plans)
+        await self._hold_skipped_tables(plans)
         return [by_plan.get(number) for number in range(len(plans))]
 
-    def _require_locks_of(self, plans: list[ReadPlan]) -> None:
-        """Gives up the search in a snapshot if one of these reads has SKIP LOCKED, but its table is in temporary files.
-
-        Such files replace that read only if they were read under locks themselves.
-        """
-        skipping = [plan.table.id for plan in plans if plan.context.wait == WaitPolicy.SKIP_LOCKED]
-        if not self._rows.whole.isdisjoint(map(self._rows.position_of, skipping)):
-            self._marks.require_range_locks()
+    async def _hold_skipped_tables(self, plans: list[ReadPlan]) -> None:
+        """Stands in for those of these reads that have SKIP LOCKED, although their table is in temporary files."""
+        for plan in plans:
+            context = plan.context
+            table = self._rows.position_of(plan.table.id)
+            if context.wait == WaitPolicy.SKIP_LOCKED and table in self._rows.whole:
+                scan = Scan(table, writes=context.writes, row_mode=context.row_mode)
+                self._has_new_rows |= await self._marks.hold_for_skipping(self._plan, scan)
 
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
         """Returns the rows of the reads, or None if they are too many for memory."""

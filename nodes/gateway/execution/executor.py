@@ -292,8 +292,7 @@ class StatementRun:
         """
         first = self.statements[0]
         self.now_us = now_us
-        access.session.lock_timeout_ms = first.lock_timeout_ms
-        access.session.is_nonserializable = first.isolation is not Isolation.SERIALIZABLE
+        access.note_locking(first)
         access.note_context(first.context)
         if first.fires_triggers:
             return self._run_triggers(access, first)
@@ -409,7 +408,7 @@ class StatementRun:
         may_renew_snapshot = search is Search.IN_SNAPSHOT and not access.repeatable_ts
         match reason_of(failure):
             case Reason.REPLAY_FAILED:
-                access.session.lock_timeout_ms = self.statements[0].lock_timeout_ms
+                access.note_locking(self.statements[0])
                 access.begin_statement()
             case _ if not access.is_in_statement:  # a replay has failed, and nothing has undone it
                 return False
@@ -422,11 +421,11 @@ class StatementRun:
                 self._outdated_snapshots += 1
                 access.session.begin_run()
                 return True  # it keeps its plans and its locks
-            case Reason.ROW_CHANGED | Reason.SNAPSHOT_UNFIT if may_renew_snapshot:
+            case Reason.ROW_CHANGED if may_renew_snapshot:
                 await access.release_statement(self._deadline)
                 self._search = Search.UNDER_SHORT_LOCKS
                 return True
-            case Reason.ROW_CHANGED | Reason.SNAPSHOT_UNFIT | Reason.SEARCH_ABANDONED if search is not None:
+            case Reason.ROW_CHANGED | Reason.SEARCH_ABANDONED if search is not None:
                 self._abandoned.append(search if search is Search.BY_KEY else Search.IN_SNAPSHOT)
                 await access.release_statement(self._deadline)
                 self._search = None

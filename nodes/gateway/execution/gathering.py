@@ -429,7 +429,7 @@ class _Evaluation:
             has_all = await self._lock_all(plans, [offered[position] for position in outcome.locked], counts)
         for name in outcome.locked_files:
             chosen = await execution.reads.read_file(name, ChosenRows)
-            # Such a table was read under locks (`ScanReader.read_whole`).
+            # Such a table is locked, or has marks (`ScanReader.read_whole`).
             if self._rows.position_of(chosen.read.table.id) in self._rows.whole:
                 continue
             if not await self._lock_all([chosen.read], [[chosen.packed]], [len(_split_rows(chosen.packed))]):

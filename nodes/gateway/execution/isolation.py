@@ -5,8 +5,8 @@ other statement locks only the rows that it changes or returns. Each of its ways
 
     BY_KEY ── a key names no row ──> IN_SNAPSHOT ── too many conflicts ──> UNDER_SHORT_LOCKS ──> UNDER_LOCKS
 
-Only code needs the last one under READ COMMITTED, if its run cannot tell which rows it has locked. REPEATABLE READ
-skips the third.
+Only code that changes the schema needs the last one, because its run cannot tell which rows it has locked. REPEATABLE
+READ skips the third.
 
 If a row has changed since the snapshot, REPEATABLE READ fails. READ COMMITTED keeps its locks, and runs the statement
 again in a new snapshot. That differs from PostgreSQL, which evaluates only that row again, and so does not see the rest
@@ -220,7 +220,7 @@ class SnapshotSearch:
         access = self._access
         searches = TxnSnapshotAccess(self.begin(), access)
         searches.expect_several_rounds()
-        searches.has_several_queries = has_several_queries
+        searches.is_shared = has_several_queries
         try:
             with access.atomic(_SAVEPOINT):
                 if access.repeatable_ts:
@@ -253,5 +253,7 @@ class SnapshotSearch:
         raise failure
 
     async def _refresh(self, searches: TxnSnapshotAccess, has_missed_conflict: bool) -> None:
-        if has_missed_conflict or (searches.has_several_queries and searches.has_gained_locks):
+        if has_missed_conflict:
             await searches.refresh(SnapshotAccess(self._reads, self._user), self._deadline)
+        else:
+            await searches.settle(self._reads, self._user, self._deadline)

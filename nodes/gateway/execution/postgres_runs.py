@@ -140,6 +140,9 @@ class PostgresRuns:
             # advance, by passing them out in the key of the lock.
             stopped.seed = msgspec.structs.replace(execution.gathered.random_seed, for_secrets="")
         else:
+            if execution.plan.sets_sequences and (searches := execution.reads.snapshot_searches) is not None:
+                # No restart undoes setval, so an outdated run must fail before it.
+                await searches.settle(execution.gateway.reads, execution.reads.user, execution.reads.deadline)
             await ranges.store_setval(outcome.seq_states)
         if outcome.error is not None:
             raise StoreError.of(outcome.error)

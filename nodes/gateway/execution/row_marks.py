@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.core.txn.messages import concurrent_update, is_concurrent_update
+from nodes.gateway.execution.access import NO_OP
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.messages import GatherResult
@@ -27,8 +28,9 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import NewRows, RereadRows
 from nodes.sql.interruptions import stopped_statement
-from nodes.sql.locks import LockMode, RowLocks, WaitPolicy
+from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plans.gathered import GatherPlan, Scan
+from nodes.sql.schema import TableDef
 from txstore.errors import Conflict
 
 Fetch = Callable[[list[ReadPlan]], Awaitable[Sequence[Fetched | None]]]
@@ -58,13 +60,15 @@ class RowMarks:
         self._reads = reads
         self._searched: set[int] = set()  # the tables that it has searched, and not just read for SKIP LOCKED
         self._already_locked: set[int] = set()  # the tables that only `note_short` has marked
+        self._held_tables: set[Lock] = set()  # see `hold_table`
         self._locked: list[_Rows] = []  # what `lock` has locked last
 
     def note(self, plan: GatherPlan) -> None:
         """Notes which of the plan's scans need locks on their rows afterwards, and which tables will be written.
 
         The scans of a write with code need these locks too. Code may rely on a row that it does not write in the end,
-        because a trigger or a handler prevents that.
+        because a trigger or a handler prevents that. So do those of a write with setval, which is stored before the
+        rows are written.
         """
         for scan in plan.scans if self._reads.searches is not None else ():
             if scan.wait == WaitPolicy.SKIP_LOCKED:
@@ -72,7 +76,7 @@ class RowMarks:
             self._searched.add(scan.table)
             if scan.table in plan.written and scan.wait == WaitPolicy.WAIT:
                 self._reads.will_write(plan.tables[scan.table].table)
-            if scan.has_row_mark or (scan.writes and plan.runs_code):
+            if scan.has_row_mark or (scan.writes and (plan.runs_code or plan.sets_sequences)):
                 self.by_table.setdefault(scan.table, []).append(scan)
                 self._already_locked.discard(scan.table)
                 self._locked = []  # its mode may be stronger
@@ -96,6 +100,28 @@ class RowMarks:
             marks.append(scan)
             self._locked = []
         return is_new
+
+    async def hold_table(self, plan: GatherPlan, scan: Scan, is_short: bool = True) -> None:
+        """Locks the whole table of a scan that has taken no locks, by default until the statement ends. Raises
+        `concurrent_update` if the table has changed since the snapshot.
+        """
+        writer = self._reads.access.writer
+        table = plan.tables[scan.table].table
+        lock = Lock(table.id, b"", LockMode.SIX if scan.writes else LockMode.S, is_short)
+        if writer is not None and self._reads.searches is not None and lock not in self._held_tables:
+            await lock_table(self._reads, table, lock, scan.wait == WaitPolicy.NOWAIT, writer.snapshot_ts)
+            self._held_tables.add(lock)
+
+    async def hold_for_skipping(self, plan: GatherPlan, scan: Scan) -> bool:
+        """Prepares SKIP LOCKED for a run that gets the whole table, which cannot tell the free rows from the others. So
+        it waits until all are free, and marks those that it chooses. Returns whether the table was not marked before.
+        """
+        await self.hold_table(plan, scan)
+        return self._reads.searches is not None and self.note_short(scan)
+
+    async def hold_rows(self, plan: GatherPlan, context: ReadContext, scan: Scan, packed: PackedRows) -> None:
+        """Locks the rows that a scan has found without locks until the statement ends, as that scan asks."""
+        await self._lock_rows(plan, context, [_Rows(scan.table, packed, _Hold.RELEASED)], {}, [], [scan])
 
     def require_range_locks(self) -> None:
         """Gives up a search in a snapshot, so that the statement runs again and locks all that it searches.
@@ -122,8 +148,6 @@ class RowMarks:
         reads = self._reads
         if (reads.searches is None and not self.by_table) or stopped_statement(outcome.error) is not None:
             return
-        if plan.sets_sequences and (plan.written or self.by_table) and self._searched and reads.snapshot_searches:
-            raise Restart(Reason.SNAPSHOT_UNFIT)  # a run in a new snapshot would repeat the setval
         wanted = self._touched_in(outcome)
         wanted += [_Rows(at, list(rows[at]), _Hold.LASTING) for at in self.by_table if at not in outcome.touched]
         if outcome.error is not None or plan.may_do_nothing:
@@ -151,16 +175,18 @@ class RowMarks:
         wanted: list[_Rows],
         projections: dict[int, tuple[int, ...]],
         steps: list[msgspec.Raw],
+        marks: Sequence[Scan] = (),
     ) -> None:
         """Locks the `wanted` rows, and reads only the columns of their table's projection, if it has one.
 
-        It leaves out those that have short locks, and that the `steps` will write.
+        It leaves out those that have short locks, and that the `steps` will write. Any `marks` replace those of the
+        rows' table.
         """
         reads = self._reads
         read_plans = []
         for position, packed, hold in wanted:
             table = plan.tables[position].table
-            locking = self._locking_context(plan, context, position)
+            locking = _locking_context(context, marks or self.by_table.get(position) or [Scan(position)])
             locking = msgspec.structs.replace(locking, is_short=hold is not _Hold.LASTING)
             reread = RereadRows(locking, table, packed, projections.get(position, ()))
             reread.steps = steps if position in self._already_locked and hold is _Hold.LASTING else []
@@ -184,16 +210,32 @@ class RowMarks:
                     if await reads.compute(compared):
                         raise concurrent_update()
 
-    def _locking_context(self, plan: GatherPlan, context: ReadContext, table: int) -> ReadContext:
-        """Returns the context that locks a table's rows in the strongest way among its marks."""
-        marks = self.by_table.get(table) or [Scan(table)]
-        # From the weakest, the modes are FOR KEY SHARE (KS), FOR SHARE (S), FOR NO KEY UPDATE (NX) and FOR UPDATE (X).
-        # A `row_mode` weakens the S of a read to KS, or the X of a write to NX.
-        strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
-        wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
-        if all(scan.is_key_share for scan in marks):
-            return msgspec.structs.replace(context, wait=wait, row_mode=LockMode.KS)
-        return msgspec.structs.replace(context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
+
+def _locking_context(context: ReadContext, marks: Sequence[Scan]) -> ReadContext:
+    """Returns the context that locks a table's rows in the strongest way among its marks."""
+    # From the weakest, the modes are FOR KEY SHARE (KS), FOR SHARE (S), FOR NO KEY UPDATE (NX) and FOR UPDATE (X).
+    # A `row_mode` weakens the S of a read to KS, or the X of a write to NX.
+    strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
+    wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
+    if all(scan.is_key_share for scan in marks):
+        return msgspec.structs.replace(context, wait=wait, row_mode=LockMode.KS)
+    return msgspec.structs.replace(context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
+
+
+async def lock_table(reads: ShardReads, table: TableDef, lock: Lock, is_nowait: bool, unchanged_since: int = 0) -> None:
+    """Takes a lock on the whole table. Raises `concurrent_update` unless that is `unchanged_since` this snapshot.
+
+    It locks the first shard before the others. Otherwise two requests could each get some of the shards, and deadlock.
+    """
+    fragment = msgspec.structs.replace(NO_OP, tables=[(table.id, table.version)], locks=[lock])
+    fragment.unchanged_since = unchanged_since
+    fragment.rows = RowLocks(lock.mode, WaitPolicy.NOWAIT, 0) if is_nowait else None
+    shards = reads.statements.shards.names
+    is_outdated = False
+    for names in filter(None, [shards[:1], shards[1:]]):
+        is_outdated |= await meets_change(reads.access.run({name: [fragment] for name in names}, reads.deadline))
+    if is_outdated:
+        raise concurrent_update()
 
 
 def conflict_scan(table: int) -> Scan:

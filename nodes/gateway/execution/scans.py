@@ -195,7 +195,7 @@ class ScanReader:
         joined = [source for source, _ in scan.sources if source in by_scan]
         sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
         searches = self._reads.searches
-        # Under short locks, NOWAIT locks as it reads, so that code can catch its error.
+        # Under short locks, NOWAIT locks as it reads, so that it waits for no lock of its own search.
         locks_later = searches is not None and not (searches.takes_locks and scan.wait == WaitPolicy.NOWAIT)
         context = context_of(execution.context, scan, locks_later)
         locate = PlanRead(context, plan.tables[scan.table], scan, execution.gathered.values, plan.parameters, sources)
@@ -252,8 +252,9 @@ class ScanReader:
         writes = table in plan.written or any(scan.writes for scan in scans)
         wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in scans) else WaitPolicy.WAIT
         context = ReadContext(execution.context.statement, execution.context.shards, writes, wait)
-        if any(scan.wait == WaitPolicy.SKIP_LOCKED for scan in scans):
-            execution.marks.require_range_locks()
+        for scan in scans:
+            if scan.wait == WaitPolicy.SKIP_LOCKED:
+                await execution.marks.hold_for_skipping(plan, scan)
         if (writer := self._reads.access.writer) is not None and writer.session.probes:
             raise Restart(Reason.SEARCH_ABANDONED)  # a search by key must lock no range
         if self._reads.searches is not None:

@@ -35,7 +35,6 @@ class Reason(Enum):
     GAVE_WAY = auto()  # it was part of a deadlock: release its locks, and wait for the other transaction
     BUFFERED_ENTRIES = auto()  # it needs index entries that the gateway has held back: write them first
     SEARCH_ABANDONED = auto()  # its way to find rows has failed: release its locks, try the next (isolation.py)
-    SNAPSHOT_UNFIT = auto()  # it must not be repeated, or must meet locks as it searches: search under short locks
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     REPLAY_FAILED = auto()  # stored rows refuse the DDL of its code: let that code meet the error (replay.py)
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot

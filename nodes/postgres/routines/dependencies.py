@@ -23,7 +23,7 @@ from nodes.postgres.planning.creation import refuse_other_sessions
 from nodes.postgres.planning.permission_checks import refuse_explaining_barriers
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.discovery import CodeResult, Discovery, immediate_keys
-from nodes.postgres.routines.locking import lock_timeout_ms
+from nodes.postgres.routines.locking import has_handler, lock_timeout_ms
 from nodes.postgres.routines.nested_privileges import NestedPrivileges
 from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, Recorder, has_one_scan, has_scan
 from nodes.postgres.routines.versions import parse_versions
@@ -78,6 +78,7 @@ class Dependencies:
         self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database.names)
         scripts = [self._plan.sql, *[routine.script for routine in code]]
         self._catches = any(routines.may_catch_violations(database.entries, script) for script in scripts)
+        self._has_handler = any(map(has_handler, scripts))
         self._refusal: StoreError | None = None
         outcome.may_catch_lock_errors = any(map(routines.may_catch_lock_errors, scripts))
         # No plan shows the call of a routine that another object needs, such as the function of a trigger.
@@ -106,8 +107,8 @@ class Dependencies:
         else:
             planner.versions = {at: [version.row for version in of_table] for at, of_table in versions.items()}
         refreshed = self._refreshed_views()
-        outcome.refreshes = bool(refreshed)
         planner.add_writes([statement for statement, _ in statements], refreshed)
+        outcome.refreshed = list(map(planner.add_unscanned, refreshed))
         shapes = self._recorder.readings_before
         readings_before = list(shapes.values())
         for (statement, executions), (shape, readings) in zip(statements, shapes.items(), strict=False):
@@ -149,7 +150,7 @@ class Dependencies:
         outcome.may_have_secret_keys = self._guard.has_withheld_rows and not discovery.is_guarded
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
-        outcome.writes |= outcome.refreshes or bool(self._recorder.modes)  # only a transaction can keep these
+        outcome.writes |= bool(refreshed or self._recorder.modes)  # only a transaction can keep these
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
         # Without the details, these scans would read too much. The next run will have them.
         if needs_details and discovery.omits_details and not discovery.has_overflowed:
@@ -230,7 +231,7 @@ class Dependencies:
         if request is not None and self._refusal is None and (table := self._database.entry_of(request.oid)):
             with self._deferring_refusals():
                 self._refuse_closed_tables([table])
-                self._outcome.table_lock = replace(request, table=without_ddl(table))
+                self._outcome.table_lock = replace(request, table=without_ddl(table), may_be_released=self._has_handler)
 
     def _has_called(self, names: Container[str]) -> bool:
         """Returns whether the run has called a built-in function with one of these names."""

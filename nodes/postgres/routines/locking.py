@@ -3,6 +3,9 @@ docs/architecture/sql.md#functions-and-triggers).
 
 A run stops at a LOCK TABLE whose outcome it does not know. Once the run has had all its rows up to there, the gateway
 requests that lock, and repeats the run with the outcome. So no branch that the code would not take locks a table.
+
+An EXCEPTION block may give the lock back. So that of code with such a block is short, and lasts only if the run that
+counts has it among its effects.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import msgspec
 
 from nodes.pgwire.durations import parse_ms
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.routines import head_of
+from nodes.sql.routines import head_of, names_in
 from nodes.sql.schema import TableDef
 
 ACCESS_SHARE = "access share"
@@ -38,13 +41,14 @@ class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
     """A LOCK TABLE at which a run has stopped.
 
     `oid` is the embedded PostgreSQL's id of the table, and `mode` is one of PostgreSQL's, in lower case. The run fills
-    in the `table`.
+    in the `table`, and whether the lock `may_be_released` by an EXCEPTION block.
     """
 
     oid: str
     mode: str
     is_nowait: bool
     table: TableDef | None = None
+    may_be_released: bool = False
 
     @property
     def key(self) -> str:
@@ -53,7 +57,12 @@ class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
 
     def lock_on(self, table: TableDef) -> Lock:
         """Returns the lock on the whole table that a shard must grant for this request."""
-        return Lock(table.id, b"", _SHARD_MODES[self.mode])
+        return Lock(table.id, b"", _SHARD_MODES[self.mode], is_short=self.may_be_released)
+
+
+def has_handler(script: str) -> bool:
+    """Returns whether the code may have an EXCEPTION block."""
+    return {"exception", "when"} <= names_in(script)
 
 
 def lock_timeout_ms(routines: Iterable[TableDef], assigned: Iterable[str]) -> int:

@@ -2,8 +2,8 @@
 
 Elsewhere that is a schema change, which the transaction replays (replay.py). That would be too slow for each write. So
 PostgreSQL refreshes the view within the run (`txstore_refresh` in setup/40-routines.sql), and the difference is written
-like that of any table. The statement locks the whole view and all that its query reads, so that two refreshes cannot
-mix their rows. A truncated table is rewritten in the same way (`txstore_truncate`).
+like that of any table. The statement locks the whole view, so that two refreshes cannot mix their
+rows. A truncated table is rewritten in the same way (`txstore_truncate`).
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ from nodes.postgres.routines import reuse, withholding
 from nodes.postgres.routines.checkpoints import LogReader, Recording
 from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
+from nodes.postgres.routines.locking import has_handler
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.modes import MODES_QUERY, begin_modes_sql, parse_modes
 from nodes.postgres.routines.reach import load_reach
@@ -151,7 +152,7 @@ class CodeRun:
         written = {plan.tables[at].table.name for at in plan.written}
         self._reach = reach = load_reach(database, plan.sql, discovery.is_block, names, written)
         self._code = reach.code
-        self._txn.may_release_locks = bool(self._work.marked_tables) and any(map(_has_handler, self.texts()))
+        self._txn.may_release_locks = bool(self._work.marked_tables) and any(map(has_handler, self.texts()))
         if any(map(database.needs_loading, entries)):
             database.load(entries)
         if reach.may_run_ddl and not discovery.events:
@@ -428,7 +429,7 @@ class CodeRun:
         recorder.refuse_other_roles()
         called = [*self._code, *filter(None, map(database.entry_of, recorder.functions))]
         scripts = [self._plan.sql, *[routine.script for routine in called]]
-        may_be_caught = any(map(_has_handler, scripts))
+        may_be_caught = any(map(has_handler, scripts))
         database.connection.run("SET LOCAL search_path = pg_catalog")
         if self._puts_temp_last:
             database.connection.run(f"CALL txstore_refuse_namesakes({quote_literal(self._plan.context.temp_schema)})")
@@ -475,7 +476,7 @@ class CodeRun:
             keys = [rows.key_of(table, row) for row in rows.unpack(table, [touched[at]] if at in touched else packed)]
             if chosen := [key for key in keys if candidates.pop(key, None) is not None]:
                 # An EXCEPTION block may release them. The last run tells that, unless it changes the schema.
-                is_short = not self._recorder.changes_schema and any(map(_has_handler, self.texts()))
+                is_short = not self._recorder.changes_schema and any(map(has_handler, self.texts()))
                 self._outcome.chosen.append(self._txn.locking_read(scan, chosen, is_short))
             if candidates:
                 self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
@@ -600,11 +601,6 @@ class CodeRun:
             self._database.forget_types()
         has_run = self._locked_ids is not None and self._database.connection.is_open
         return has_run and not (self._recorder.changes_schema or self._recorder.refreshed)
-
-
-def _has_handler(script: str) -> bool:
-    """Returns whether the code may have an EXCEPTION block."""
-    return {"exception", "when"} <= routines.names_in(script)
 
 
 def _set_local(settings: Mapping[str, str | None]) -> Command:

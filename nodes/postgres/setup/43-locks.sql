@@ -1,5 +1,13 @@
 -- Passes LOCK TABLE on to the store (routines/locking.py).
 
+-- Reports a granted lock as an effect, which an exception undoes. Only a run of code has such locks.
+CREATE FUNCTION pg_catalog.txstore_note_table_lock(key text) RETURNS void STRICT SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
+    IF nullif(txstore_real_current_setting('txstore.table_locks', true), '')::jsonb -> key = 'true' THEN
+        PERFORM txstore_report('table lock', key, NULL);
+    END IF;
+END $$;
+
 -- Has PostgreSQL check the lock as the caller, and returns false. At the first table that the transaction has not locked
 -- yet, it stops the run with an error that WHEN OTHERS does not catch. A table that the code has created has a low id.
 CREATE FUNCTION pg_catalog.txstore_lock_table(target regclass, mode text, nowait bool) RETURNS bool STRICT LANGUAGE plpgsql
@@ -22,6 +30,7 @@ DECLARE locks jsonb := nullif(txstore_real_current_setting('txstore.table_locks'
             RAISE LOG SQLSTATE 'TX006' USING MESSAGE = json_build_array(relation.id, mode, nowait);
             RAISE assert_failure;
         END IF;
+        PERFORM txstore_note_table_lock(concat(relation.id, ' ', mode));
     END LOOP;
     RETURN false;
 END $$;

@@ -24,7 +24,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'refresh', 'trigrams', 'adapted', 'adapted_statement', 'tokens', 'with_calls', 'run_command', 'call_for',
         'log_ddl', 'is_replayed', 'listen', 'plain_token', 'run_ddl', 'switch_in_code', 'without_all_triggers',
         'truncate', 'truncation', 'without_truncate', 'note_truncation', 'unescaped', 'reset_all', 'set_config', 'has_clause',
-        'without_modes', 'set_constraints', 'modes_statement', 'note_modes',
+        'without_modes', 'set_constraints', 'modes_statement', 'note_modes', 'note_table_lock',
         'is_stop', 'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_invalidation', 'without_lock')
         AND has_function_privilege('public', oid, 'EXECUTE')
     LOOP

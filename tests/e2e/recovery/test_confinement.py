@@ -160,6 +160,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_listen",
         "txstore_log_ddl",
         "txstore_note_modes",
+        "txstore_note_table_lock",
         "txstore_note_truncation",
         "txstore_number_planning",
         "txstore_read_clock",

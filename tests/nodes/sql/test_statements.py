@@ -195,7 +195,7 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
     reviewed |= {"refresh", "run_command", "run_ddl", "truncate"}  # they work only while the sandbox watches
     reviewed |= {"clock_time", "real_pg_sleep"}  # they only read the clock, or wait
-    reviewed |= {"listen", "record"}  # they only report
+    reviewed |= {"listen", "note_table_lock", "record"}  # they only report
     reviewed |= {"checkpoint", "log_ddl", "switch_in_code", "note_truncation"}  # they act only in a replayed run
     reviewed |= {"call_for", "truncation"}  # they return a text
     reviewed |= {"set_config", "reset_all", "set_constraints", "note_modes"}  # they do no more than SET
