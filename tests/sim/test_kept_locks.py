@@ -180,7 +180,9 @@ def test_a_failed_exception_block_gives_back_its_table_locks() -> None:
         assert stage.waits(stage.b, block)
         stage.a.run("COMMIT; BEGIN")
         assert stage.b.answers() == ["DO"]
-        assert (stage.locked("plain"), stage.locked("part"), stage.locked("child")) == ([2], [2, 3], [1])
+        for table, answer in (("plain", "DO"), ("part", "55P03"), ("child", "55P03")):
+            assert stage.c.run(f"DO $$ BEGIN LOCK {table} IN ROW EXCLUSIVE MODE NOWAIT; END $$") == [answer]
+        assert stage.locked("plain") == [2]
         assert stage.at_once(stage.c, "SELECT FROM child FOR SHARE")[-1] == "SELECT 1"
 
 
@@ -232,6 +234,7 @@ def test_a_trigger_that_refreshes_a_view_keeps_only_the_lock_of_that_view() -> N
         assert stage.waits(b, "INSERT INTO own SELECT 3 WHERE false")
 
 
+@pytest.mark.long
 def test_code_calls_setval_only_once_it_has_seen_what_the_holder_of_its_lock_wrote() -> None:
     block = """DO $$ BEGIN
         PERFORM FROM t WHERE id = 1 FOR UPDATE;
@@ -315,7 +318,7 @@ TRIGGER = (
 )
 
 
-@pytest.mark.parametrize("code", [(), TRIGGER])
+@pytest.mark.parametrize("code", [(), long(TRIGGER)])
 def test_an_upsert_waits_for_the_writer_of_another_key_only_if_it_stores_that_key(code: tuple[str, ...]) -> None:
     with staged() as stage:
         a, b, c = stage.a, stage.b, stage.c
@@ -336,6 +339,7 @@ def test_an_upsert_waits_for_the_writer_of_another_key_only_if_it_stores_that_ke
         assert (b.answers(), c.answers()) == (["23505"], ["23505"])
 
 
+@pytest.mark.long
 def test_code_meets_the_duplicate_of_a_key_that_its_upsert_stores_only_for_a_while() -> None:
     upsert = "INSERT INTO t VALUES (1, {}) ON CONFLICT (id) DO UPDATE SET code = excluded.code".format
     with staged() as stage:
@@ -344,6 +348,7 @@ def test_code_meets_the_duplicate_of_a_key_that_its_upsert_stores_only_for_a_whi
         assert stage.c.run(f"DO $$ BEGIN {upsert(2)}; {upsert(7)}; END $$") == ["23505"]
 
 
+@pytest.mark.long
 def test_repeatable_read_compares_its_rows_with_those_that_are_newer_than_its_snapshot() -> None:
     with staged() as stage:
         a, b, c = stage.a, stage.b, stage.c

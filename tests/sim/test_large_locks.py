@@ -213,6 +213,7 @@ def test_a_large_write_whose_trigger_reads_runs_again_only_until_it_has_its_lock
 
 
 SKIPPING = "SELECT id FROM big WHERE to_jsonb(id) <= '3' FOR UPDATE SKIP LOCKED"
+SKIPPING_BLOCK = f"DO $$ BEGIN PERFORM count(*) FROM ({SKIPPING}) AS chosen; END $$"
 
 
 @pytest.mark.parametrize(
@@ -222,7 +223,7 @@ SKIPPING = "SELECT id FROM big WHERE to_jsonb(id) <= '3' FOR UPDATE SKIP LOCKED"
             f"WITH chosen AS ({SKIPPING}) INSERT INTO big SELECT id, NULL, (SELECT count(*) FROM chosen)"
             " FROM generate_series(10, 60) id ON CONFLICT (id) DO NOTHING"
         ),
-        f"DO $$ BEGIN PERFORM count(*) FROM ({SKIPPING}) AS chosen; END $$",
+        SKIPPING_BLOCK,
         long(
             f"DO $$ BEGIN IF (SELECT sum(n) FROM big) < 9 THEN PERFORM count(*) FROM ({SKIPPING}) AS s; END IF; END $$"
         ),

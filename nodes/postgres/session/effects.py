@@ -244,6 +244,8 @@ def _is_valid(effect: Effect) -> bool:
         if effect.name in _ONLY_RESET:
             return effect.value is None
         return _SETTINGS.fullmatch(effect.name) is not None and "\0" not in (effect.value or "")
+    if effect.kind == EffectKind.TABLE_LOCK:  # the gateway only looks it up among the locks that it has granted
+        return True
     return (
         effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK, *_STOPS)
         and _KEY.fullmatch(effect.name) is not None
