@@ -94,7 +94,8 @@ def test_texts_follow_the_locale_of_their_database(store, options, first, upper,
         own.execute("INSERT INTO words VALUES ('Zoo', 'z'), ('äßi', 'Ä')")
         for sql, answer, is_pushed_down in [
             ("SELECT word FROM words ORDER BY word LIMIT 1", first, is_bytewise),
-            ("SELECT min(word) FROM words", first, is_bytewise),
+            ("SELECT min(word) FROM words", first, False),  # it reads only the first row
+            ("SELECT min(word) FROM words WHERE word <> ''", first, is_bytewise),
             ("SELECT upper(word) FROM words WHERE word ILIKE 'Ä%'", upper, is_bytewise),
             ("SELECT word FROM words WHERE word = 'Zoo'", "Zoo", True),
             ("SELECT word FROM words WHERE upper(word) = upper('Äßi')", "äßi", False),
