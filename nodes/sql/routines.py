@@ -26,6 +26,7 @@ _CONVERTS_TO_ANY_TYPE = re.compile(r"\b((txstore_real_)?pg_input_\w+|(domain|arr
 _NAME = re.compile(r'[\w"]')  # how an identifier begins
 _NOT_VOLATILE = re.compile(r"^ (STABLE|IMMUTABLE)\b", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
+SLEEPS = {"pg_sleep", "pg_sleep_for", "pg_sleep_until", "txstore_real_pg_sleep"}
 
 
 @lru_cache(maxsize=1_000)
@@ -177,6 +178,17 @@ def may_write(routine: TableDef, table: TableDef) -> bool:
     """Returns whether a routine's own statements may write the table."""
     names = names_in(routine.script)
     return table.short_name in names and not _WRITING.isdisjoint(names)
+
+
+def may_sleep(entries: Catalog, sql: str, used: list[TableDef]) -> bool:
+    """Returns whether pg_sleep is named by a statement, or by a routine that it or the `used` entries lead to.
+
+    This only guides the scheduling, so it does not follow the writes of a routine to further triggers.
+    """
+    names = names_in(sql)
+    named = [entry for entry in entries.mentioned(names) if entry.kind in ROUTINES]
+    reached = closure([*used, *named], lambda entry: [*entries.dependencies(entry), *named_by(entries, entry)])
+    return not SLEEPS.isdisjoint(names.union(*[names_in(entry.script) for entry in reached if entry.kind in ROUTINES]))
 
 
 def may_catch_violations(entries: Catalog, code: str) -> bool:

@@ -1,9 +1,9 @@
 """Schedules a node's tasks on its worker processes by fair queueing (docs/architecture/sql.md#worker-processes).
 
-The node calls `WorkerPool.submit`. Tasks wait in the queue of their *flow*. Each user has two flows: one for scans of a
-shard, and one for all other tasks, so that the user's own scans do not hold up planning and joins. The flow with the
-fewest busy workers gets the next one. On a tie, the least usage wins. By its recent usage (nodes/fairness.py), a flow
-is *heavy* or *light*, and a light one is *interactive* if all its latest tasks were short.
+The node calls `WorkerPool.submit`. Tasks wait in the queue of their *flow*. Each user has three flows: for scans of a
+shard, for code that may sleep, and for all other tasks, so that the first two do not hold up planning and joins. The
+flow with the fewest busy workers gets the next one. On a tie, the least usage wins. By its recent usage
+(nodes/fairness.py), a flow is *heavy* or *light*, and a light one is *interactive* if all its latest tasks were short.
 
 A short task is a client's request, so a worker starts with the node's priority. Once a task is not short, the worker's
 backend *yields* to the node, until an interactive flow gets that worker. A heavy flow gets *background* workers, which
@@ -102,12 +102,13 @@ class Flow(NamedTuple):
     """The unit of fair queueing: one user's tasks of one kind.
 
     It `is_for_scans` if its tasks run fragments on a shard's store. One that `must_keep_up` serves a continuous backup
-    or a split.
+    or a split. One that `may_sleep` runs code that names pg_sleep.
     """
 
     user: int
     is_for_scans: bool
     must_keep_up: bool = False
+    may_sleep: bool = False
 
 
 class QueueKey(NamedTuple):
@@ -125,7 +126,8 @@ class PendingTask:
     def __init__(self, task: WorkerTask, result_type: Any, user: int, deadline: float, callback: WorkCallback) -> None:
         self.task = task
         self.result_type = result_type
-        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _must_keep_up(task))
+        may_sleep = isinstance(task.work, EvaluateCode) and task.work.task.work.gathered.plan.may_sleep
+        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _must_keep_up(task), may_sleep)
         self.callback = callback
         self.worker: Worker | None = None
         self.deadline = deadline
@@ -465,7 +467,7 @@ class WorkerPool:
         return min(candidates, key=lambda worker: worker.is_connected == queue.flow.is_for_scans, default=None)
 
     def _may_use_reserved(self, flow: Flow) -> bool:
-        return not flow.is_for_scans and self._usage.is_interactive(flow)
+        return not (flow.is_for_scans or flow.may_sleep) and self._usage.is_interactive(flow)
 
     def _spare(self) -> list[Worker]:
         """Returns the idle workers that any flow may use."""

@@ -19,6 +19,7 @@ from nodes.postgres.client.temp_files import DeleteTempFiles
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.routines.recorder import START_SQL
 from nodes.postgres.worker import process, with_database
+from nodes.workers.pool import Flow, PendingTask
 from nodes.workers.process import TaskRunner
 from nodes.workers.tasks import WorkerTask, tasks
 from tests.sim.env.timeline import MS
@@ -63,6 +64,29 @@ def runs_of(client: Client, sql: str, *params: Any) -> int:
     with patch.object(EvaluateCode, "run", autospec=True, side_effect=EvaluateCode.run) as run:
         client.rounds(sql, *params)
     return run.call_count
+
+
+def test_the_runs_of_code_that_may_sleep_have_a_flow_of_their_own() -> None:
+    def sleeps(sql: str) -> bool:
+        with patch.object(EvaluateCode, "run", autospec=True, side_effect=EvaluateCode.run) as run:
+            client.rounds(sql)
+        pending = [PendingTask(WorkerTask("", call.args[0]), None, USER, 0, print) for call in run.call_args_list]
+        (flow,) = {task.flow for task in pending}
+        return flow != Flow(USER, is_for_scans=False)
+
+    with lockstep(
+        "CREATE TABLE jobs (id int PRIMARY KEY)",
+        "CREATE FUNCTION one() RETURNS int RETURN 1",
+        "CREATE FUNCTION nap() RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0); RETURN 1; END $$",
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM nap(); RETURN NEW; END $$",
+        "CREATE TRIGGER slow BEFORE INSERT ON jobs FOR EACH ROW EXECUTE FUNCTION slow()",
+    ) as cluster:
+        client = Client(cluster, 1)
+        assert sleeps("SELECT nap()")
+        assert sleeps("SELECT one(), pg_sleep_for('0 s')")
+        assert sleeps("DO $$ BEGIN PERFORM nap(); END $$")
+        assert sleeps("INSERT INTO jobs VALUES (1)")
+        assert not sleeps("SELECT one() FROM jobs")
 
 
 @contextmanager

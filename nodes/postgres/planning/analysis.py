@@ -395,9 +395,15 @@ def _with_name_dependencies(
 
 def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
     """Returns whether a routine of a user or a trigger may run."""
-    entries = database.entries
-    if not entries.has_code:
+    if not database.entries.has_code:
         return False
+    used = _leading_to_code(database, query)
+    return any(entry.kind == EntryKind.TRIGGER for entry in used) or routines.needs_routine(database.entries, used)
+
+
+def _leading_to_code(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
+    """Returns the routines and types that the query uses, and the tables that it may write with their parts."""
+    entries = database.entries
     ids = {
         node[name]
         for node in tree.walk(query)
@@ -406,13 +412,11 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
     }
     ids |= {str(int(id) - 1) for id in ids if int(id) >= FIRST_TYPE_ID}  # the element of an array
     written = closure(_targets(database, query), entries.cascades)
-    parts = [part for entry in written for part in entries.parts(entry)]
-    used = [
+    return [
         *filter(None, map(database.entry_of, ids)),
         *[entry for entry in written if entry.kind == EntryKind.TABLE],
-        *parts,
+        *[part for entry in written for part in entries.parts(entry)],
     ]
-    return any(entry.kind == EntryKind.TRIGGER for entry in parts) or routines.needs_routine(entries, used)
 
 
 def _plan_code(database: EmbeddedDatabase, plan: QueryPlan, sql: str, query: Node, is_explained: bool) -> QueryPlan:
@@ -428,7 +432,10 @@ def _plan_code(database: EmbeddedDatabase, plan: QueryPlan, sql: str, query: Nod
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
     sql = adapted_block(sql) if plan.kind == PlanKind.BLOCK else sql
     targets = _targets(database, query)
-    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context, runs_code=True)
+    may_sleep = routines.may_sleep(database.entries, sql, _leading_to_code(database, query))
+    gathered = GatherPlan(
+        sql, plan.parameters, times=plan.times, context=database.context, runs_code=True, may_sleep=may_sleep
+    )
     planner = GatherPlanner(gathered, database.entries, database.entry_of, database.names)
     planner.write_to(targets)
     draws = _certain_draws(database, query)

@@ -42,7 +42,6 @@ MAX_KEYS = 200  # of a sentinel; each planning compares its constants with all o
 MAX_STOPS = 16  # after a statement's runs have stopped so often, the tables at which they stop are read whole
 
 _BYPASSES_GATES = re.compile(r"\bpg_inherits\b|(?:\b(?:from|join|update|into|using|table)|,)\s*only\b", re.I)
-_SLEEPS = {"pg_sleep", "pg_sleep_for", "pg_sleep_until", "txstore_real_pg_sleep"}
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _PASSIVE = {"TARGETENTRY", "VAR", "CONST", "AGGREF"}  # these nodes only hand on the columns of a result
 # A trigger's function may change any column if it assigns NEW as a whole, or returns another row.
@@ -142,7 +141,7 @@ def computes_with_results(database: EmbeddedDatabase, printed: str) -> bool:
     a routine. It does not if it only returns or stores that, as `SELECT f(id) FROM t` and `SELECT * FROM f(1)` do.
     """
     functions = functions_in(printed)
-    if not _SLEEPS.isdisjoint(map(database.names.function, functions)):
+    if not routines.SLEEPS.isdisjoint(map(database.names.function, functions)):
         return True
     if not any(map(database.entry_of, functions)):
         return False

@@ -327,6 +327,7 @@ class GatherPlan(msgspec.Struct, array_like=True, dict=True, frozen=True):
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
     runs_code: bool = False  # it may run users' functions, so only runs show its scans (gather/nested.py)
+    may_sleep: bool = False  # it runs code, and may call pg_sleep, which then occupies a worker
     own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
     draws_per_row: list[int] = []  # the values that one row takes from each of the `sequences`; see `sequences_for`
     shown_keys: list[int] = []  # ids of the tables and indexes whose keys an error may show (gather/duplicates.py)
