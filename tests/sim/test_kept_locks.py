@@ -218,7 +218,7 @@ def test_a_trigger_that_refreshes_a_view_keeps_only_the_lock_of_that_view() -> N
         a, b, c = stage.a, stage.b, stage.c
         c.run(
             """CREATE TABLE own (id int PRIMARY KEY);
-            CREATE MATERIALIZED VIEW total AS SELECT count(*), (SELECT sum(n) FROM plain) FROM own;
+            CREATE MATERIALIZED VIEW total AS SELECT count(*), (SELECT sum(n) FROM plain) FROM own HAVING count(*) < 3;
             CREATE FUNCTION renew() RETURNS trigger LANGUAGE plpgsql AS
                 'BEGIN REFRESH MATERIALIZED VIEW total; RETURN NULL; END';
             CREATE TRIGGER renew AFTER INSERT ON own EXECUTE FUNCTION renew()"""
@@ -229,7 +229,7 @@ def test_a_trigger_that_refreshes_a_view_keeps_only_the_lock_of_that_view() -> N
         a.run("COMMIT; BEGIN")
         assert b.answers() == ["INSERT 0 1"]
         assert b.run("COMMIT; TABLE total") == ["COMMIT", ["2", "5"], "SELECT 1"]
-        # This refresh changes no row, so only the lock of the view makes the next one wait.
+        c.run("INSERT INTO own VALUES (3)")  # the view then has no row that a refresh could lock
         assert a.run("INSERT INTO own SELECT 3 WHERE false") == ["INSERT 0 0"]
         assert stage.waits(b, "INSERT INTO own SELECT 3 WHERE false")
 

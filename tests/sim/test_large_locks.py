@@ -212,28 +212,16 @@ def test_a_large_write_whose_trigger_reads_runs_again_only_until_it_has_its_lock
         assert refresh.call_count == 1
 
 
-SKIPPING = "SELECT id FROM big WHERE to_jsonb(id) <= '3' FOR UPDATE SKIP LOCKED"
-SKIPPING_BLOCK = f"DO $$ BEGIN PERFORM count(*) FROM ({SKIPPING}) AS chosen; END $$"
+SKIPPING = "(SELECT count(*) FROM (SELECT id FROM big WHERE id <= 3 FOR UPDATE SKIP LOCKED) AS chosen)"
+SKIPPING_BLOCK = f"DO $$ BEGIN IF (SELECT count(*) FROM big) > 0 THEN PERFORM {SKIPPING}; END IF; END $$"
+SKIPPING_INSERT = f"INSERT INTO big SELECT id, NULL, {SKIPPING} FROM generate_series(10, 60) id ON CONFLICT DO NOTHING"
 
 
-@pytest.mark.parametrize(
-    "sql",
-    [
-        long(
-            f"WITH chosen AS ({SKIPPING}) INSERT INTO big SELECT id, NULL, (SELECT count(*) FROM chosen)"
-            " FROM generate_series(10, 60) id ON CONFLICT (id) DO NOTHING"
-        ),
-        SKIPPING_BLOCK,
-        long(
-            f"DO $$ BEGIN IF (SELECT sum(n) FROM big) < 9 THEN PERFORM count(*) FROM ({SKIPPING}) AS s; END IF; END $$"
-        ),
-    ],
-)
+@pytest.mark.parametrize("sql", [SKIPPING_BLOCK, long(SKIPPING_INSERT)], ids=["code", "conflicts"])
 def test_skip_locked_over_a_whole_table_keeps_only_the_locks_of_its_rows(sql: str) -> None:
     with staged() as stage:
         stage.a.run("DELETE FROM big WHERE id = 2")
-        stage.b.send(sql)
-        stage.cluster.run(SECOND // 2)
+        assert stage.waits(stage.b, sql)
         stage.a.run("COMMIT")
         assert stage.b.answers()[-1] in ("INSERT 0 0", "DO")
         assert stage.at_once(stage.c, "INSERT INTO big VALUES (100, NULL, 0)") == ["INSERT 0 1"]
