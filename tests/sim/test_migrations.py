@@ -146,7 +146,7 @@ def test_a_change_with_nothing_to_do_is_true_at_its_commit(stage: Stage) -> None
 FUNCTION = "CREATE OR REPLACE FUNCTION {} RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {}'".format
 CALLS = (FUNCTION("f(a int)", "a"), FUNCTION("g(a int)", "public.f(a)"))
 ONE = (*CALLS, FUNCTION("one()", "1"))
-CONSTANT_CALL = FUNCTION("f(a int)", "a + public.one()")  # no index or generated column may inline this
+CONSTANT_CALL = FUNCTION("f(a int)", "a + public.one()")  # an index or a generated column outlives this change
 DOMAINS = ("CREATE DOMAIN d AS int", "CREATE DOMAIN e AS d")
 VIEWS = (
     "CREATE VIEW a AS SELECT 1",
@@ -162,8 +162,8 @@ VIEWS = (
         (DOMAINS, "ALTER DOMAIN d ADD CHECK (VALUE > 0)", "ALTER TABLE t ADD x e DEFAULT -1", "23514"),
         long(VIEWS, "CREATE OR REPLACE VIEW a AS TABLE d", "CREATE OR REPLACE VIEW c AS TABLE b", "0A000"),
         (CALLS, FUNCTION("f(a int)", "1"), "CREATE UNIQUE INDEX ON t (g(id))", "23505"),
-        long(ONE, "CREATE UNIQUE INDEX ON t (g(id))", CONSTANT_CALL, "0A000"),
-        long(ONE, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", CONSTANT_CALL, "0A000"),
+        long(ONE, "CREATE UNIQUE INDEX ON t (g(id))", CONSTANT_CALL, ""),
+        long(ONE, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", CONSTANT_CALL, ""),
         long(CALLS, "CREATE VIEW v AS SELECT f(1)", FUNCTION("f(a int, b int DEFAULT 0)", "b"), "0A000"),
     ],
 )
