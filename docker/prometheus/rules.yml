@@ -377,6 +377,28 @@ groups:
       description: Add a node, and ask for three replicas with `txstore cluster balancer --replicas 3`.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#redundancy'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreDelayedSplit
+    expr: max by (subject) (txstore_health_check_state{check="splits"}) == 2
+    labels:
+      check: splits
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Delayed split: {{ $labels.subject }}'
+      description: Run `txstore cluster split` with the shard's name. After a minute, that aborts its transactions.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#splits'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/running/'
+  - alert: TxstoreDelayedSplit
+    expr: max by (subject) (txstore_health_check_state{check="splits"}) == 3
+    labels:
+      check: splits
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Delayed split: {{ $labels.subject }}'
+      description: Run `txstore cluster split` with the shard's name. After a minute, that aborts its transactions.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#splits'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/running/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

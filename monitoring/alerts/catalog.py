@@ -16,6 +16,7 @@ EVIDENCE = {
     "databases": "/admin/in-doubt/",
     "lock_blocking": "/admin/running/",
     "reads_refused": "/admin/running/",
+    "splits": "/admin/running/",
     "aborts": "/admin/transactions/?filter=aborted",
     "transactions_failed": "/admin/transactions/?filter=aborted",
     "commit_latency": "/admin/transactions/?filter=slow",

@@ -177,6 +177,28 @@ class Redundancy(StatusCheck):
             yield CheckSample(CLUSTER, HealthState.OK, "no group is left with two voters", 0)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Splits(StatusCheck):
+    """Checks that no split waits long for open transactions, which the balancer never aborts for it."""
+
+    name = "splits"
+    title = "Delayed split"
+    advice = "Run `txstore cluster split` with the shard's name. After a minute, that aborts its transactions."
+    every_s = 10
+
+    warn_s: float = 600
+
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
+        waits = [(group.get("split_waiting_ms") or 0, group["group"]) for group in status["groups"]]
+        waited_ms, shard = max(waits, default=(0, ""))
+        waited_s = waited_ms // 1_000
+        if waited_ms and waited_s >= self.warn_s:
+            message = f"the split of {shard} has waited for open transactions for {waited_s} s"
+            yield CheckSample(CLUSTER, HealthState.WARN, message, waited_s)
+        else:
+            yield CheckSample(CLUSTER, HealthState.OK, "no split waits long", waited_s)
+
+
 def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
     """Returns whether a replica's lag counts. That of a learner does not, nor that of a replica which is still
     `building` its store after a split.
@@ -726,7 +748,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, Moves, ServerAnswers, Certificates, PostgresBuilds, Definitions, Redundancy,
+        Invariants, BackupAge, Moves, ServerAnswers, Certificates, PostgresBuilds, Definitions, Redundancy, Splits,
         *METRIC_CHECKS,
     )
 }  # fmt: skip

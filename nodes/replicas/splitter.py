@@ -98,6 +98,7 @@ class Splitter:
         self._failure = ""
         self._build: _Build | None = None
         self._drain: Drain | None = None
+        self._drain_at = 0  # the tick at which `_drain` was requested
         self._pauses = 0  # numbers the drains, so that `_propose` ignores a timestamp drawn for an earlier one
         self._is_step_due = False
 
@@ -111,6 +112,11 @@ class Splitter:
         if self._group.configuration.members.split is not None:
             return "starting the new shards"
         return "catching up" if self._drain is None else "waiting for open transactions"
+
+    @property
+    def waits_since(self) -> int | None:
+        """Returns the tick since which the split waits for open transactions, or None if it does not."""
+        return None if self._drain is None or self._drain.state == DrainState.CLOSED else self._drain_at
 
     @property
     def is_building(self) -> bool:
@@ -279,6 +285,7 @@ class Splitter:
     def _request_drain(self, shard: Shard) -> None:
         if shard.leadership is not None and not shard.leadership.drain.is_requested:
             self._drain = drain = shard.leadership.drain
+            self._drain_at = self._group.now
             drain.request(partial(self._on_drained, drain))
         if shard.leadership is not None and self._is_ordered:
             shard.leadership.drain.on_order()

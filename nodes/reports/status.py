@@ -6,7 +6,7 @@
                 "version": "0.5.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
                 "postgres": {"icu": "153.128.46", "libc": "2.36", "extensions": "citext hstore"}}],
      "groups": [{"group": "s1", "kind": "shard", "leader": 2, "epoch": 7, "members": [2, 3, 1], "learners": [],
-                 "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000, "retired": false,
+                 "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000, "split_waiting_ms": null, "retired": false,
                  "replicas": [{"node": 2, "role": "leader", "applied_slot": 10, "last_slot": 10, "lag": 0,
                                "first_slot": 1, "stores_taken_over": 0, "stopped": ""}]}],
      "in_doubt": {"count": 0, "oldest_ms": 0},
@@ -28,6 +28,7 @@ wide status has `nodes`, other nodes' groups, `per_second` (second, committed, a
 - A group's `leader` is null until it has applied its own first entry. `members` are the voters. `compared_ago_ms` is
   the time since a majority of replicas agreed on a part of the rows, and `whole_compared_ago_ms` the time since they
   finished comparing all rows. Each is null if that has not happened since the nodes that led the group started.
+- `split_waiting_ms` says for how long the shard's leader has held off a split for open transactions, or is null.
 - A shard that has split is `retired`, and is listed until it is deleted. A replica of its children has the role
   `building` until it has its rows.
 - A replica's `lag` counts the chosen entries that it has not applied. `first_slot` is its oldest log entry.
@@ -131,6 +132,7 @@ def _of_group(group: Group) -> Status:
         "learners": list(group.configuration.members.learners),
         "compared_ago_ms": _ago_ms(group, group.consistency.compared_at),
         "whole_compared_ago_ms": _ago_ms(group, group.consistency.fully_compared_at),
+        "split_waiting_ms": _ago_ms(group, group.splitter.waits_since),
         "retired": group.configuration.members.split is not None,
         "replicas": [replica],
     }
@@ -308,6 +310,7 @@ def _merged_group(name: str, statuses: dict[int, Status], members: Members) -> S
         "epoch": max((group["epoch"] for group in reports), default=0),
         "members": list(members.voters),
         "learners": list(members.learners),
+        "split_waiting_ms": leading.get("split_waiting_ms") if leading else None,
         "retired": members.split is not None,
         **{field: min(reported, default=None) for field, reported in ages.items()},
         "replicas": sorted(replicas, key=lambda replica: int(replica["node"])),

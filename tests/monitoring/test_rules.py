@@ -229,6 +229,13 @@ def test_a_group_with_two_voters_is_noticed(nodes, learners, state):
     assert sample.state == state
 
 
+@pytest.mark.parametrize(("waiting_ms", "state"), [(None, "ok"), (599_999, "ok"), (600_000, "warn")])
+def test_a_split_that_waits_long_is_noticed(waiting_ms, state):
+    groups = [group("s0"), group("s1") | {"split_waiting_ms": waiting_ms}, group("s2") | {"split_waiting_ms": 50}]
+    (sample,) = evaluate("splits", StatusPoll(status(groups=groups))).values()
+    assert (sample.state, "s1" in sample.message) == (state, state == "warn")
+
+
 def test_a_clock_jump_is_reported_for_a_minute_even_if_all_clocks_agree():
     def warnings_after(minutes: float) -> dict[str, str]:
         change = {"at_ms": 60_000, "kind": "clock set", "node": 2, "group": "", "words": "by +7,200.0 s"}

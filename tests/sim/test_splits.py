@@ -17,6 +17,7 @@ from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.core.txn.messages import Decide
 from nodes.core.txn.participant.draining import DrainState
 from nodes.replicas.placement import Placement
+from nodes.reports import status
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_splits, ids_on, rows, start, stored
@@ -135,6 +136,27 @@ def test_the_balancer_splits_a_shard_whose_transactions_outlast_a_short_pause() 
         for session in sessions:
             assert set(session.run("COMMIT")) == {"BEGIN", "UPDATE 1", "COMMIT"}
         assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM + 24]]
+
+
+def test_the_status_shows_a_split_that_steady_transactions_hold_off_until_it_is_ordered() -> None:
+    with lockstep(*TABLE, drain_timeout_ms=500) as cluster:
+        server = SimServer(cluster)
+        sessions = [server.connect() for _ in range(2)]
+        leader = cluster.leader_of("s1")
+
+        def waiting_ms_after(turns: int, is_ordered: bool) -> int | None:
+            for turn in range(turns):  # each transaction lasts for two turns
+                sessions[turn % 2].send(f"COMMIT; BEGIN; UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[turn % 2]}")
+                if not leader.machine.state.split:
+                    cluster.request_split("s1", is_ordered=is_ordered)
+                server.idle(SECOND)
+            local = {leader.node: status.of_node(leader.driver, wide=False)}
+            return status._merged_group("s1", local, leader.configuration.members)["split_waiting_ms"]
+
+        assert waiting_ms_after(4, is_ordered=False) > 3_000
+        assert not leader.machine.state.split
+        assert waiting_ms_after(4, is_ordered=True) is None
+        assert leader.machine.state.split
 
 
 @pytest.mark.parametrize("drain_timeout_ms", [1, long(60_000)])

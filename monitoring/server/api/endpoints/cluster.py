@@ -43,6 +43,7 @@ class Group(Struct):
     whole_compared_ago_ms: Annotated[int | None, doc("The time since they finished comparing all rows.")]
     replicas: list[Replica]
     retired: Annotated[bool, doc("The shard has split, and will be deleted.")] = False
+    split_waiting_ms: Annotated[int | None, doc("The time for which its split has waited for transactions.")] = None
 
 
 class Node(Struct):
