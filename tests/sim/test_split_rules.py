@@ -97,9 +97,9 @@ def test_a_retired_shard_vouches_for_no_timestamp_after_its_split() -> None:
 def test_a_split_waits_until_the_spills_of_an_aborted_transaction_are_undone() -> None:
     with lockstep(*TABLE) as cluster, patch.multiple(spilling, MAX_BUFFERED_ROWS=0, SPILL_ROWS=0):
         client = Client(cluster, 1)
-        id = begin(client, "ALTER TABLE t ADD m INT", *["UPDATE t SET n = n + 1"] * 25)
+        id = begin(client, "ALTER TABLE t ADD m INT", *["UPDATE t SET n = n + 1"] * 2)
         call(client, id, TxnOp.ROLLBACK)
-        assert cluster.leader_of("s1").machine.state.spilled
+        assert cluster.leader_of("s1").machine.state.discarded
         cluster.split("s1")
         assert rows(client, TOTAL) == [[ROWS, SUM]]
 

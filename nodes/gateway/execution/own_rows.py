@@ -43,12 +43,12 @@ class OwnRows:
     def may_meet(self, read: Fragment) -> bool:
         """Returns False if the fragment certainly reads no row that is touched."""
         keys = _keys_of(read)
-        return not keys or any((table, key) in self._touched for table, _ in read.tables for key in [b"", *keys])
+        return not keys or not self._touched.isdisjoint([(read.tables[0][0], key) for key in [b"", *keys]])
 
     def cover(self, read: Fragment) -> bool:
         """Returns whether the fragment reads only rows that are present."""
         keys = _keys_of(read)
-        return bool(keys) and all(key in self.present_in(table) for table, _ in read.tables for key in keys)
+        return bool(keys) and self.present_in(read.tables[0][0]) >= set(keys)
 
     def present_in(self, table: int) -> Set[bytes]:
         """Returns the keys of the table's present rows."""
@@ -58,4 +58,4 @@ class OwnRows:
 def _keys_of(fragment: Fragment) -> list[bytes]:
     """Returns the keys of the fragment's rows, or [] unless it names each of them by a short key."""
     keys = fragment.locked_keys(fragment.tables[0][0]) if fragment.point and len(fragment.tables) == 1 else []
-    return keys if all(0 < len(key) <= MAX_KEY_BYTES for key in keys) else []
+    return keys if keys and all(keys) and max(map(len, keys)) <= MAX_KEY_BYTES else []
