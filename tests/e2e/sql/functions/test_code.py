@@ -85,7 +85,7 @@ CREATE FUNCTION clear() RETURNS void LANGUAGE sql AS 'UPDATE log SET n = 0'
 BEGIN; DECLARE locked CURSOR FOR SELECT * FROM log FOR UPDATE; SELECT clear()
 FETCH ALL locked
 ROLLBACK; CREATE FUNCTION moved() RETURNS TEXT SET search_path = public RETURN set_config('search_path', 'a', true)
-SELECT moved() -- refused
+BEGIN; SELECT moved(); SHOW search_path; COMMIT
 CREATE FUNCTION ring() RETURNS void LANGUAGE sql AS 'NOTIFY bell;'
 SELECT ring()
 CREATE FUNCTION one() RETURNS INT IMMUTABLE RETURN 1
