@@ -73,7 +73,7 @@ WRITES = (
     """INSERT INTO customer SELECT n % 3, count(*) OVER () FROM keyless
         ON CONFLICT (id) DO UPDATE SET country = 5 WHERE false""",
     long("UPDATE customer SET id = id + 10"),
-    long("SELECT id FROM purchase FOR UPDATE"),
+    "SELECT id FROM purchase FOR UPDATE",
 )
 CONTENTS = ("TABLE customer", "TABLE purchase", "TABLE keyless", "SELECT id FROM purchase WHERE note = E'x300\\t'")
 
