@@ -252,6 +252,23 @@ def test_code_calls_setval_only_once_it_has_seen_what_the_holder_of_its_lock_wro
         assert stage.c.run("SELECT nextval('s')") == [["1"], "SELECT 1"]
 
 
+def test_a_write_that_restarts_calls_setval_only_once() -> None:
+    with staged() as stage:
+        a, b, c = stage.a, stage.b, stage.c
+        c.run("CREATE SEQUENCE s")
+        a.run("DELETE FROM t WHERE id = 6")
+        step = "setval('s', (SELECT last_value + 100 FROM s))"
+        assert stage.waits(b, f"UPDATE t SET code = 6, n = {step} WHERE id = 5 RETURNING n")
+        assert c.run("SELECT nextval('s')") == [["1"], "SELECT 1"]
+        a.run("COMMIT")
+        assert b.answers() == [["101"], "UPDATE 1"]
+        assert c.run("SELECT nextval('s')") == [["102"], "SELECT 1"]
+        # As in PostgreSQL, the error of a later write or check does not undo it.
+        for id, value, error in ((1, 200, "23505"), (2, 300, "23503")):
+            assert c.run(f"INSERT INTO child VALUES ({id}, 9, setval('s', {value}))") == [error]
+            assert c.run("SELECT last_value FROM s") == [[str(value)], "SELECT 1"]
+
+
 # -- writes that change nothing
 
 

@@ -51,7 +51,7 @@ from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.gathered import TriggerEvent
 from nodes.sql.schema import NO_LAYER, CatalogLayer, ConstraintTiming, SequenceState, TableDef
-from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
+from txstore.errors import UNIQUE_VIOLATION, BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol import notifications
 from txstore.protocol.effects import Effect, EffectKind, compacted
 from txstore.protocol.requests import Isolation, Statement, StatementContext
@@ -858,7 +858,7 @@ class TxnSnapshotAccess(ShardAccess):
     read without SQL precedes it, and waits for the transactions that may commit below the timestamp.
 
     `isolation.SnapshotSearch` must `settle` it in the end, which matters if it `is_shared` by several statements, or if
-    code `has_several_queries`. If it `has_sought_conflicts`, a duplicate that this has missed needs a `refresh` too.
+    code `has_several_queries`. If it `has_sought_conflicts`, a duplicate that this has missed counts too.
     """
 
     def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
@@ -924,14 +924,17 @@ class TxnSnapshotAccess(ShardAccess):
         """Returns whether the statement has got a lock that it did not have before this snapshot."""
         return self.locking.locks_gained > self._locks_gained
 
-    async def settle(self, reads: ReadRouter, user: int, deadline: int) -> None:
-        """Under READ COMMITTED, calls `refresh` if several queries have read the snapshot, and have got new locks.
+    async def settle(self, reads: ReadRouter, user: int, deadline: int, failure: StoreError | None) -> None:
+        """Under READ COMMITTED, calls `refresh` if several queries have read the snapshot and have got new locks, or if
+        the statement's `failure` may be a missed conflict.
 
-        Call it once these queries have all the locks that they have asked for.
+        Call it once the statement has all its locks. Unless it `is_shared`, a second call does nothing.
         """
-        if (self.is_shared or self.has_several_queries) and self.has_gained_locks and not self.locking.repeatable_ts:
+        is_duplicate = failure is not None and failure.info.sqlstate == UNIQUE_VIOLATION
+        may_be_outdated = (self.is_shared or self.has_several_queries) and self.has_gained_locks
+        if (may_be_outdated or (is_duplicate and self.has_sought_conflicts)) and not self.locking.repeatable_ts:
             await self.refresh(SnapshotAccess(reads, user), deadline)
-        self.has_several_queries = False
+        self.has_several_queries = self.has_sought_conflicts = False
 
     async def refresh(self, fresh: SnapshotAccess, deadline: int, tables: Collection[int] = ()) -> None:
         """Raises `concurrent_update` unless its reads would have found the same rows in the `fresh` snapshot. With the

@@ -77,8 +77,15 @@ from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, are_direct, merge_on_loop, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
-from nodes.pgwire.errors import QUERY_CANCELED
+from nodes.gateway.failures.restarts import (
+    Reason,
+    Restart,
+    in_pages,
+    mark_as_writes,
+    may_pass,
+    reason_of,
+    with_restarts,
+)
 from nodes.postgres.execution.messages import GatherResult
 from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.replay import ReplayFailure
@@ -190,7 +197,7 @@ class StatementRun:
         try:
             results = await executor.run(self.states)
         except (Restart, StalePlan, StoreError) as failure:
-            self._failure = Restart(Reason.NOT_SHORT) if _may_pass(failure) else failure
+            self._failure = Restart(Reason.NOT_SHORT) if may_pass(failure) else failure
             return None
         result = results[0] if isinstance(results, list) else results  # a worker's results are encoded
         # A large read restarts, so that its session counts its memory, and the table cache learns of it.
@@ -491,11 +498,6 @@ class StatementRun:
         self._search = None
         self._abandoned = []
         self._outdated_snapshots = 0
-
-
-def _may_pass(failure: Exception) -> bool:
-    """Returns whether this is an error that a later run may not have, such as a timeout."""
-    return isinstance(failure, StoreError) and (failure.info.retryable or failure.info.sqlstate == QUERY_CANCELED)
 
 
 def _empties_on_commit(gateway: Services, states: list[RunState]) -> bool:

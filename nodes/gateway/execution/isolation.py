@@ -41,7 +41,7 @@ from nodes.sql.plans.inline import InlineInsert, InlineUpdate
 from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.plans.pushdown import Aggregation
 from nodes.sql.run_state import RunState
-from txstore.errors import UNIQUE_VIOLATION, BadRequest, Conflict, ConstraintViolation, StoreError
+from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation, Results
 
 MAX_SNAPSHOTS = 16  # after this many outdated ones a statement locks its ranges, so that it cannot starve
@@ -247,13 +247,7 @@ class SnapshotSearch:
         except (BadRequest, ConstraintViolation) as error:
             failure: StoreError = error
         else:
-            await self._refresh(searches, has_missed_conflict=False)
+            await searches.settle(self._reads, self._user, self._deadline, None)
             return result
-        await self._refresh(searches, searches.has_sought_conflicts and failure.info.sqlstate == UNIQUE_VIOLATION)
+        await searches.settle(self._reads, self._user, self._deadline, failure)
         raise failure
-
-    async def _refresh(self, searches: TxnSnapshotAccess, has_missed_conflict: bool) -> None:
-        if has_missed_conflict:
-            await searches.refresh(SnapshotAccess(self._reads, self._user), self._deadline)
-        else:
-            await searches.settle(self._reads, self._user, self._deadline)

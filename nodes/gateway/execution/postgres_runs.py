@@ -121,9 +121,7 @@ class PostgresRuns:
             raise StoreError.of(STATEMENT_TIMEOUT)
 
     async def conclude(self, outcome: GatherResult) -> None:
-        """Takes the run that counts: sleeps for it, notes its effects, stores what setval has done, and raises its
-        error.
-        """
+        """Takes the run that counts: sleeps for it, notes its effects and its setval, and raises its error."""
         execution = self._execution
         if sleeps := [float(effect.value or 0) for effect in outcome.effects if effect.kind == EffectKind.SLEEP]:
             outcome.effects = [effect for effect in outcome.effects if effect.kind != EffectKind.SLEEP]
@@ -139,10 +137,7 @@ class PostgresRuns:
             # The next run repeats random(), but gets new secrets, such as UUIDs. Code could otherwise learn them in
             # advance, by passing them out in the key of the lock.
             stopped.seed = msgspec.structs.replace(execution.gathered.random_seed, for_secrets="")
-        else:
-            if execution.plan.sets_sequences and (searches := execution.reads.snapshot_searches) is not None:
-                # No restart undoes setval, so an outdated run must fail before it.
-                await searches.settle(execution.gateway.reads, execution.reads.user, execution.reads.deadline)
-            await ranges.store_setval(outcome.seq_states)
+        elif execution.plan.sets_sequences:
+            execution.pending_setval = ranges, outcome.seq_states
         if outcome.error is not None:
             raise StoreError.of(outcome.error)

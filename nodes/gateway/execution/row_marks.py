@@ -67,8 +67,7 @@ class RowMarks:
         """Notes which of the plan's scans need locks on their rows afterwards, and which tables will be written.
 
         The scans of a write with code need these locks too. Code may rely on a row that it does not write in the end,
-        because a trigger or a handler prevents that. So do those of a write with setval, which is stored before the
-        rows are written.
+        because a trigger or a handler prevents that.
         """
         for scan in plan.scans if self._reads.searches is not None else ():
             if scan.wait == WaitPolicy.SKIP_LOCKED:
@@ -76,7 +75,7 @@ class RowMarks:
             self._searched.add(scan.table)
             if scan.table in plan.written and scan.wait == WaitPolicy.WAIT:
                 self._reads.will_write(plan.tables[scan.table].table)
-            if scan.has_row_mark or (scan.writes and (plan.runs_code or plan.sets_sequences)):
+            if scan.has_row_mark or (scan.writes and plan.runs_code):
                 self.by_table.setdefault(scan.table, []).append(scan)
                 self._already_locked.discard(scan.table)
                 self._locked = []  # its mode may be stronger

@@ -16,11 +16,13 @@ from nodes.gateway.execution.row_marks import RowMarks
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import EarlierReads, ShardReads
+from nodes.gateway.failures.restarts import may_pass, reason_of
 from nodes.postgres.execution.messages import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.run_state import RunState
+from nodes.sql.schema import SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.requests import Result
 
@@ -50,6 +52,7 @@ class Execution:
         max_rows = gateway.host.constants.gather_rows if gathered.page is None else 0
         self.context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
         self.ranges: SequenceRanges | None = None  # the values of sequences that the next run may use
+        self.pending_setval: tuple[SequenceRanges, list[SequenceState | None]] | None = None  # see `_with_setval`
         self.spools: list[str] = []  # the directories that may hold the later pages of a large result
         self.checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
         self.inline_result: Result | None = None  # if the event loop has evaluated it
@@ -66,7 +69,7 @@ class Execution:
         Raises StalePlan, IndexUnusable if the shards should run the statement themselves, or the error for the client.
         """
         try:
-            outcome = await self._verified(evaluate)
+            outcome = await self._with_setval(evaluate)
             result = outcome.result if self.inline_result is None else self.inline_result
             access = self.reads.access
             if outcome.effects and not self.bound.is_explained:
@@ -80,6 +83,33 @@ class Execution:
         finally:
             for directory in self.spools:
                 self.gateway.spool.delete(directory)
+
+    async def _with_setval(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> GatherResult:
+        """Works like `_verified`, and then stores what setval has done, unless the statement may run again.
+
+        Nothing undoes setval, and a second one would hand out again the values that others have drawn in between. So it
+        follows the writes, the checks and the comparison with the snapshot, each of which may cause a restart.
+        """
+        try:
+            outcome = await self._verified(evaluate)
+        except StoreError as error:
+            if reason_of(error) is not None or may_pass(error):
+                raise
+            failure = error
+        else:
+            await self._store_setval(None)
+            return outcome
+        await self._store_setval(failure)
+        raise failure
+
+    async def _store_setval(self, failure: StoreError | None) -> None:
+        if self.pending_setval is None:
+            return
+        ranges, ends = self.pending_setval
+        if (searches := self.reads.snapshot_searches) is not None:
+            await searches.settle(self.gateway.reads, self.reads.user, self.reads.deadline, failure)
+        with self.inherit_priority():
+            await ranges.store_setval(ends)
 
     async def _verified(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> GatherResult:
         bound = self.bound

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.failures.errors import StalePlan
+from nodes.pgwire.errors import QUERY_CANCELED
 from nodes.sql.interruptions import SelectLocks, SelectWrites
 from txstore.errors import SnapshotTooOld, StoreError, TooLarge, TxnOutcome
 from txstore.protocol.requests import Statement
@@ -83,6 +84,11 @@ _REASONS: dict[type, Reason] = {
     SelectWrites: Reason.WRITES,
     SnapshotTooOld: Reason.SNAPSHOT_TOO_OLD,
 }
+
+
+def may_pass(failure: Exception) -> bool:
+    """Returns whether this is an error that a later run may not have, such as a timeout."""
+    return isinstance(failure, StoreError) and (failure.info.retryable or failure.info.sqlstate == QUERY_CANCELED)
 
 
 def in_pages(statements: list[Statement]) -> list[Statement]:
