@@ -8,7 +8,7 @@ import pytest
 
 from tests.nodes.sql.differential import DatabasePair, difference
 from txstore.errors import Conflict
-from txstore.protocol.requests import Isolation, Statement
+from txstore.protocol.requests import Isolation, PageRequest, Statement
 
 pytestmark = pytest.mark.slow
 
@@ -173,9 +173,11 @@ def test_repeatable_read_under_locks_sees_no_new_entry(databases, query):
         "INSERT INTO events SELECT n, n / 9 FROM generate_series(1, 999) AS n",
     ]:
         client.execute(sql)
-    # A write with setval cannot search a snapshot, so all statements of its call lock what they search.
-    texts = ["UPDATE counters SET n = setval('counters_id_seq', 5)", f"SELECT {query}"]
-    statements = [Statement(sql, isolation=Isolation.REPEATABLE_READ) for sql in texts]
+    # The pages of a result fit together only under locks, so all statements of that call lock what they search.
+    statements = [
+        Statement("SELECT id FROM counters", isolation=Isolation.REPEATABLE_READ, page=PageRequest(rows=5)),
+        Statement(f"SELECT {query}", isolation=Isolation.REPEATABLE_READ),
+    ]
     transaction = client.transaction()
     transaction.begin()
     try:
