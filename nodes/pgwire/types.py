@@ -28,7 +28,7 @@ ELEMENTS = {info.array_oid: info.oid for info in pg_types if info.array_oid}
 NAMES = {info.oid: info.name.strip('"') for info in pg_types}
 
 _ALIASES = {"int": "int4"}
-_UNLISTED = {"VOID": VOID, "ANYARRAY": 2277}  # psycopg does not list these
+_UNLISTED = {"VOID": VOID, "ANYARRAY": 2277, "PG_SNAPSHOT": 5038, "PG_SNAPSHOT[]": 5039}  # psycopg lacks these
 
 
 class TypeKind(StrEnum):
@@ -90,7 +90,7 @@ def _oid_by_name(type: str) -> int:
     name = type.removesuffix("[]").lower()
     info = pg_types.get(_ALIASES.get(name, name)) if type.isupper() else None  # only built-in types are in upper case
     if type.endswith("[]"):
-        return TEXTS if info is None else info.array_oid
+        return _UNLISTED.get(type, TEXTS) if info is None else info.array_oid
     return _UNLISTED.get(type, TEXT) if info is None else info.oid
 
 

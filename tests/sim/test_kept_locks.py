@@ -168,6 +168,50 @@ def test_a_failed_exception_block_waits_for_its_rows_and_gives_them_back() -> No
         assert stage.at_once(stage.c, "INSERT INTO t VALUES (7, 7, 0), (8, 8, 0)") == ["INSERT 0 2"]
 
 
+CATCHING = "DO $$ BEGIN {}; EXCEPTION WHEN foreign_key_violation THEN END $$".format
+
+
+def test_a_handler_locks_no_parent_whose_key_stays() -> None:
+    with staged() as stage:
+        stage.a.run("SELECT FROM t WHERE id = 1 FOR UPDATE")
+        assert stage.at_once(stage.b, CATCHING("UPDATE child SET n = 1 WHERE id = 1")) == ["DO"]
+
+
+@pytest.mark.parametrize(
+    ("setup", "write"),
+    [
+        (
+            """CREATE TABLE mine (id int PRIMARY KEY, n int, parent int REFERENCES t);
+            CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.parent = NEW.n; RETURN NEW; END';
+            CREATE TRIGGER pass BEFORE UPDATE ON mine FOR EACH ROW EXECUTE FUNCTION pass()""",
+            "UPDATE mine SET n = 99",
+        ),
+        long(
+            "CREATE TABLE mine (id int PRIMARY KEY, n int, parent int GENERATED ALWAYS AS (n) STORED REFERENCES t)",
+            "UPDATE mine SET n = 99",
+        ),
+        long(
+            "CREATE TABLE mine (id int PRIMARY KEY, n int REFERENCES t)",
+            "MERGE INTO mine USING (SELECT) AS one ON true WHEN MATCHED THEN UPDATE SET n = 99",
+        ),
+        long(
+            "CREATE TABLE mine (id int PRIMARY KEY, n int REFERENCES t)",
+            "MERGE INTO t USING (SELECT) AS one ON id = 4 WHEN MATCHED THEN DELETE",
+        ),
+        long(
+            "CREATE TABLE mine (id int PRIMARY KEY, n int REFERENCES t)",
+            "INSERT INTO t VALUES (4) ON CONFLICT (id) DO UPDATE SET id = 99",
+        ),
+    ],
+    ids=["trigger", "generated", "merge of a child", "merge of a parent", "upsert"],
+)
+def test_a_handler_catches_the_violation_of_a_key_that_no_update_names(setup: str, write: str) -> None:
+    with staged() as stage:
+        stage.c.run(setup, "INSERT INTO mine VALUES (1, 4)")
+        assert stage.c.run(write, CATCHING(write)) == ["23503", "DO"]
+        assert stage.c.run("SELECT n FROM mine WHERE n IN (SELECT id FROM t)") == [["4"], "SELECT 1"]
+
+
 def test_a_failed_exception_block_gives_back_its_table_locks() -> None:
     block = """DO $$ BEGIN
         BEGIN LOCK part; EXCEPTION WHEN raise_exception THEN END;

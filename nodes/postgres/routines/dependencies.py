@@ -403,9 +403,8 @@ class Dependencies:
         whole statement is too late if a handler or a later write could mend the violation.
         """
         names = set()
-        operations = self._planner.operations
         for reference in immediate_keys(self._planner.plan, self._discovery):
-            may_catch = self._catches and (reference.child in operations or reference.parent in operations)
+            may_catch = self._catches and self._planner.may_violate(reference)
             if may_catch or self._discovery.sets_constraints or self._planner.may_mend(reference):
                 names.add(reference.key.name)
         return names

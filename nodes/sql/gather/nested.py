@@ -15,7 +15,7 @@ A `Node` is a dict with the fields of PostgreSQL's plan node, and with its kind 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -151,9 +151,25 @@ class NestedPlanner(GatherPlanner):
         return self._assigns(key)
 
     def may_violate(self, key: ForeignKeyRef) -> bool:
-        """Returns whether the run inserts a child of the foreign key, deletes a parent, or updates its columns."""
-        inserts = CmdType.CMD_INSERT in self.operations.get(key.child, ())
-        return inserts or CmdType.CMD_DELETE in self.operations.get(key.parent, ()) or self._assigns(key)
+        """Returns whether the run inserts a child of the foreign key, deletes a parent, or may update its columns."""
+        of_child = self.operations.get(key.child, set())
+        of_parent = self.operations.get(key.parent, set())
+        if CmdType.CMD_INSERT in of_child or CmdType.CMD_DELETE in of_parent or self._assigns(key):
+            return True
+        sides = (key.child, key.detail.columns), (key.parent, key.detail.parent_columns)
+        return any(self._may_update_unassigned(table, columns) for table, columns in sides)
+
+    def _may_update_unassigned(self, at: int, columns: Sequence[int]) -> bool:
+        """Returns whether these columns of the table at this position may change although no UPDATE names them: by
+        ON CONFLICT, by a trigger, or because they are generated.
+        """
+        operations = self.operations.get(at, set())
+        if CmdType.CMD_UPDATE not in operations:
+            return False
+        table = self.plan.tables[at].table
+        has_trigger = any(part.kind == EntryKind.TRIGGER for part in self._entries.parts(table))
+        is_generated = any(table.columns[column].is_generated for column in columns)
+        return has_trigger or is_generated or (self.has_upserts and CmdType.CMD_INSERT in operations)
 
     def _assigns(self, key: ForeignKeyRef) -> bool:
         columns = [(key.child, column) for column in key.detail.columns]

@@ -92,8 +92,8 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     """Drops a failure if a valid body was refused for a reason that the document cannot express.
 
     These reasons are the meaning of the SQL, a reused key (both have an SQLSTATE), the placement, a key for an
-    interactive transaction, and an integer with a decimal point. A 429 after many wrong tokens is fine too. So is
-    the status of a transaction after DELETE, which ends the transaction and keeps its outcome.
+    interactive transaction, an unknown encoding, and an integer with a decimal point. A 429 after many wrong tokens is
+    fine too. So is the status of a transaction after DELETE, which ends the transaction and keeps its outcome.
     """
     if failure.code == "ST301" and case.operation.label == GET_STATUS:
         return response.json()["state"] in (TxnState.ACTIVE, TxnState.UNDECIDED)
@@ -109,7 +109,7 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
         and "nothing happened" in problem["detail"]
     ):
         return False
-    if "takes no Idempotency-Key" in problem["detail"]:
+    if "takes no Idempotency-Key" in problem["detail"] or "unknown encoding" in problem["detail"]:
         return False
     return not (problem.get("sqlstate") or ("must be an integer" in problem["detail"] and _has_whole_float(case.body)))
 
