@@ -11,7 +11,8 @@ A schedule keeps clear of these differences, in which the store waits less or se
 - The store runs a statement again after its wait. So no transaction inserts a key that it has deleted.
 - In PostgreSQL, the waiter for a lock of a released subtransaction does not notice a rollback to an outer savepoint.
   So the holder commits next.
-- A duplicate in a unique index does not wait for a change of its row's other columns. The schedule then ends.
+- A duplicate in a unique index does not wait for a change of its row's other columns, and the change of a key in a
+  failed EXCEPTION block does not wait for FOR KEY SHARE. The schedule then ends.
 """
 
 from __future__ import annotations
@@ -140,8 +141,9 @@ def connected(connect: Callable[[], psycopg.Connection[Any]]) -> Iterator[list[C
 @contextmanager
 def reference_sessions(address: str) -> Iterator[list[Connected]]:
     """Yields the sessions of a new database with the SCHEMA. PostgreSQL leaves its deadlocks to the schedule."""
-    with psycopg.connect(address, autocommit=True) as admin:
+    with psycopg.connect(address, autocommit=True) as admin, ExitStack() as stack:
         admin.execute("CREATE DATABASE lock_schedules")
+        stack.callback(admin.execute, "DROP DATABASE lock_schedules WITH (FORCE)")
         options = "-c deadlock_timeout=1h -c log_min_messages=panic"
         with connected(
             lambda: psycopg.connect(address, dbname="lock_schedules", options=options, autocommit=True)
@@ -149,7 +151,6 @@ def reference_sessions(address: str) -> Iterator[list[Connected]]:
             for sql in SCHEMA:
                 all[0].connection.execute(sql)
             yield all
-        admin.execute("DROP DATABASE lock_schedules WITH (FORCE)")
 
 
 class Step(NamedTuple):
@@ -279,7 +280,9 @@ class Schedule:
         if step.sql.startswith(f"DELETE FROM {table} ") and client.is_in_block:
             client.deleted.add(key)
         if rng.random() < 0.25 and step.passing is None:
-            return Step(f"SELECT attempt('{step.sql}', {rng.random() < 0.7})")
+            gives_up = rng.random() < 0.7
+            passing = [["undone"], "SELECT 1"] if gives_up and " SET code = " in step.sql else None
+            return Step(f"SELECT attempt('{step.sql}', {gives_up})", passing=passing)
         return step
 
     # -- running

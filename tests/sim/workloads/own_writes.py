@@ -143,6 +143,11 @@ class _Workload:
         for table in ("parent", "child", "note", "pair", "price", "audit"):
             self._compare(f"SELECT * FROM {table}")
         self._cluster.run(SECOND)
+        shards = self._session.server.driver.shards.names
+        # The stores also have the versions of rolled-back spills, until these are purged.
+        self._cluster.run_until(
+            lambda: not any(self._cluster.leader_of(name).machine.state.discarded for name in shards)
+        )
         for table, index in (("child", "by_parent"), ("note", "by_note")):
             counts = [self._stored_rows(name) for name in (table, index)]
             require(counts[0] == counts[1], INVARIANT, f"{table} and its index have {counts} rows")
