@@ -562,6 +562,9 @@ class FaultInjector:
         self._later(0, 2, lambda: self._fill(node))
         self._later(1, 4, node.disk.free_space)
 
+    def fill_briefly(self, number: int) -> None:
+        self._fill_at_once(self.cluster.nodes[number], 1)
+
     def _fill_at_once(self, node: SimNode, seconds: float) -> None:
         node.disk.free = 0
         self._fill(node)

@@ -23,8 +23,9 @@ from tests.support.tiers import long
 
 # These reach all branches. After a change to the protocol, the test may need more, and then prints them.
 COVERING_SEEDS = (
-    *range(13), 35, 36, 67, *(spills.SEEDS[at] for at in (0, 6, 7, 22)), BUSY_SEEDS[0], NOTE_SEEDS[12], NOTE_SEEDS[17],
-    *(growth.SEEDS[at] for at in (0, 1, 25, 30, 84, 317, 479, 200_917)),
+    *range(13), 17, 19, 27, 35, 36, 67, 114, 2_008, *(spills.SEEDS[at] for at in (0, 6, 7, 22)),
+    BUSY_SEEDS[0], NOTE_SEEDS[12], NOTE_SEEDS[17],
+    *(growth.SEEDS[at] for at in (0, 1, 25, 30, 54, 84, 117, 317, 479, 200_917)),
 )  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
 RUNS += tuple((seed, "mixed") for seed in growth.SEEDS[:4])

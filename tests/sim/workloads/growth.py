@@ -155,6 +155,8 @@ class Growth:
                 self._set_trap(shard, step, partial(faults.disturb, group=shard), skips=rng.choice((0, 0, 0, 1, 2)))
             if rng.random() < 0.3:
                 self._set_trap(shard, "_on_drained", lambda node: faults.hide_split(ids.group_code(shard)))
+            if faults.profile == "disk" and rng.random() < 0.3:  # the children's stores then cannot be sealed
+                self._set_trap(shard, "_on_drained", faults.fill_briefly)
         if rng.random() < 0.15:  # a child splits before all its replicas have their stores
             child = rng.choice(self.simulation.cluster.shards().children_of(ids.group_code(shard)))
             self._set_trap(shard, "_install", lambda node: self._begin_split(f"s{child}"))
