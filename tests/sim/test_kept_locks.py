@@ -212,6 +212,17 @@ def test_a_handler_catches_the_violation_of_a_key_that_no_update_names(setup: st
         assert stage.c.run("SELECT n FROM mine WHERE n IN (SELECT id FROM t)") == [["4"], "SELECT 1"]
 
 
+@pytest.mark.long
+def test_a_handler_catches_the_violation_by_a_trigger_that_its_code_has_created() -> None:
+    with staged() as stage:
+        stage.c.run("""CREATE TABLE mine (id int PRIMARY KEY, n int, parent int REFERENCES t);
+            INSERT INTO mine VALUES (1, 4, 4);
+            CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.parent = NEW.n; RETURN NEW; END'""")
+        block = """DO $$ BEGIN CREATE TRIGGER pass BEFORE UPDATE ON mine FOR EACH ROW EXECUTE FUNCTION pass();
+            BEGIN UPDATE mine SET n = 99; EXCEPTION WHEN foreign_key_violation THEN END; END $$"""
+        assert stage.c.run(block, "TABLE mine") == ["DO", ["1", "4", "4"], "SELECT 1"]
+
+
 def test_a_failed_exception_block_gives_back_its_table_locks() -> None:
     block = """DO $$ BEGIN
         BEGIN LOCK part; EXCEPTION WHEN raise_exception THEN END;

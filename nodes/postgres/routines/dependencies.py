@@ -404,7 +404,10 @@ class Dependencies:
         """
         names = set()
         for reference in immediate_keys(self._planner.plan, self._discovery):
-            may_catch = self._catches and self._planner.may_violate(reference)
+            may_violate = self._planner.may_violate(reference)
+            if self._recorder.changes_schema:  # the code may have added triggers, which the catalog lacks
+                may_violate = not self._planner.operations.keys().isdisjoint((reference.child, reference.parent))
+            may_catch = self._catches and may_violate
             if may_catch or self._discovery.sets_constraints or self._planner.may_mend(reference):
                 names.add(reference.key.name)
         return names
