@@ -59,14 +59,18 @@ _ALWAYS_ALLOWED = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQL
 
 
 class Sandbox:
-    """Acts as a connection's authorizer, and interrupts a statement when `budget` runs out."""
+    """Acts as a connection's authorizer, and interrupts a user's statement when `budget` runs out.
 
-    __slots__ = ("_writable", "closed", "budget", "steps")
+    It interrupts one of the engine's own only if that `reads_user_rows`, because the others do not expect it.
+    """
+
+    __slots__ = ("_writable", "closed", "budget", "reads_user_rows", "steps")
 
     def __init__(self, connection: apsw.Connection, budget: TimeBudget) -> None:
         self.budget = budget
         self._writable = NO_TABLES
         self.closed = False
+        self.reads_user_rows = False
         self.steps = 0  # of SQLite's virtual machine, since `close`
         connection.set_progress_handler(self._on_progress, PROGRESS_STEPS)
         connection.authorizer = self._authorize
@@ -74,7 +78,7 @@ class Sandbox:
     def _on_progress(self) -> bool:
         """Counts the steps, and returns True if SQLite should interrupt the statement."""
         self.steps += PROGRESS_STEPS
-        return self.budget.is_exhausted()
+        return (self.closed or self.reads_user_rows) and self.budget.is_exhausted()
 
     def close(self, writable: Sequence[tuple[int, int]]) -> None:
         """Restricts the next statements. They may write only the `writable` tables, given as (id, version)."""
@@ -204,11 +208,13 @@ class SqliteConnection:
         """Runs one of the engine's own queries over users' rows. Like `run`, it raises BudgetExceeded if it exceeds
         `budget`, but its result may have any size."""
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _INTERNAL_VALUE_BYTES)
+        self.sandbox.reads_user_rows = True
         try:
             return list(self.db.execute(sql, params))
         except (apsw.InterruptError, apsw.TooBigError) as error:
             raise BudgetExceeded from error
         finally:
+            self.sandbox.reads_user_rows = False
             self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
 
     def run(

@@ -143,8 +143,6 @@ def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:
         return error
     if isinstance(error, apsw.ConstraintError):
         return _constraint(error, layouts)
-    if isinstance(error, apsw.InterruptError):
-        return TooLarge("canceling statement due to the evaluation budget", sqlstate="57014")
     if isinstance(error, apsw.TooBigError):
         return TooLarge(f"a value is over the size limit; a row has at most {MAX_ROW_BYTES} bytes")
     if isinstance(error, apsw.AuthError):

@@ -39,6 +39,19 @@ def test_an_evaluation_over_its_budget_is_interrupted_and_changes_nothing() -> N
     engine.close()
 
 
+def test_the_budget_does_not_interrupt_the_listing_of_many_spills() -> None:
+    seconds = itertools.count()
+    engine = with_accounts(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
+    engine.begin()
+    for number in range(1, 1_000):
+        engine.spill(b"large", number, [Image(2, None, 0, [1 + number, 0, None])], 20 + number)
+    engine.commit()
+    query = msgspec.structs.replace(reads("SELECT balance, ?1 FROM t2_1 WHERE id = 1"), reader=b"small", read_ts=5_000)
+    evaluation = engine.evaluate([query], budget_ms=1_500)
+    assert (evaluation.error, [each.rows for each in evaluation.rows]) == (None, [[[100, 20]]])
+    engine.close()
+
+
 def test_a_text_that_is_slow_to_prepare_exceeds_any_budget(engine: SqliteEngine) -> None:
     long = reads(f"SELECT id FROM t2_1 WHERE id = 1 AND CASE {'WHEN balance = 7 THEN 0 ' * 2_000} ELSE 1 END")
     with pytest.raises(BudgetExceeded):
