@@ -229,13 +229,13 @@ def test_a_user_with_too_many_requests_gets_retry_after_and_others_are_served(
             stack.enter_context(closing(connect(lenient, large)))
 
         def is_refused() -> bool:
-            """The requests above may still be on their way."""
-            with connect(lenient, large) as sock:
-                sock.settimeout(1)
-                try:
-                    return b" 429 " in sock.recv(65_536)
-                except TimeoutError:
-                    return False
+            """Some requests above may have met a queue that was full for a moment, so this one stays if it gets in."""
+            sock = stack.enter_context(connect(lenient, large))
+            sock.settimeout(1)
+            try:
+                return b" 429 " in sock.recv(65_536)
+            except TimeoutError:
+                return False
 
         eventually(is_refused)
         refused = greedy.transact(("SELECT v FROM rows WHERE id = 2", []))
